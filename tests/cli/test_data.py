@@ -134,7 +134,7 @@ def test_a_name_of_another_type_is_1(agent: Agent, capsys: Output) -> None:
     failing(capsys, 1, "counter", "get", "typed")
 
 
-def test_acks_that_are_not_reached_are_1(agent: Agent, capsys: Output) -> None:
+def test_acks_that_are_not_reached_are_1(diskless: Agent, capsys: Output) -> None:
     printed(capsys, "counter", "increment", "acked", "--acks", "1")
     line = failing(capsys, 1, "counter", "increment", "acked", "--acks", "2", "--timeout", "50ms")
     assert "1 of 2" in line

@@ -147,21 +147,23 @@ def test_a_name_of_another_type_is_409(agent: Agent) -> None:
     assert ask(agent, "GET", "/v1/digest") == digest
 
 
-def test_a_write_waits_for_its_acks(agent: Agent) -> None:
-    assert value(agent, "POST", "/v1/counters/acked?acks=1", '{"increment": 1}') == 1
-    assert value(agent, "POST", "/v1/counters/acked?acks=all&timeout=2s", '{"increment": 1}') == 2
+def test_a_write_waits_for_its_acks(diskless: Agent) -> None:
+    assert value(diskless, "POST", "/v1/counters/acked?acks=1", '{"increment": 1}') == 1
+    assert (
+        value(diskless, "POST", "/v1/counters/acked?acks=all&timeout=2s", '{"increment": 1}') == 2
+    )
     short = "/v1/counters/acked?acks=2&timeout=50ms"
-    problem = refused(ask(agent, "POST", short, '{"increment": 1}'), 503)
+    problem = refused(ask(diskless, "POST", short, '{"increment": 1}'), 503)
     assert (problem["reached"], problem["wanted"]) == (1, 2)
-    assert value(agent, "GET", "/v1/counters/acked") == 3  # the write stays
+    assert value(diskless, "GET", "/v1/counters/acked") == 3  # the write stays
 
 
-def test_a_write_that_too_few_hold_is_accepted_if_the_client_prefers_that(agent: Agent) -> None:
+def test_a_write_that_too_few_hold_is_accepted_if_the_client_prefers_that(diskless: Agent) -> None:
     short, later = "/v1/counters/later?acks=2&timeout=50ms", {"Prefer": "respond-async, wait=1"}
-    answer = ask(agent, "POST", short, '{"increment": 1}', later)
+    answer = ask(diskless, "POST", short, '{"increment": 1}', later)
     assert answer[::2] == (202, {"reached": 1, "wanted": 2, "missing": []})
     enough = "/v1/counters/later?acks=1"
-    assert ask(agent, "POST", enough, '{"increment": 1}', later)[::2] == (200, {"value": 2})
+    assert ask(diskless, "POST", enough, '{"increment": 1}', later)[::2] == (200, {"value": 2})
 
 
 @pytest.mark.parametrize(

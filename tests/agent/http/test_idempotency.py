@@ -19,14 +19,14 @@ from tests.node.waiting import until
 ORDER = {"Idempotency-Key": "order-17"}
 
 
-def test_a_write_that_is_repeated_after_a_503_counts_once(agent: Agent) -> None:
+def test_a_write_that_is_repeated_after_a_503_counts_once(diskless: Agent) -> None:
     target = "/v1/counters/orders?acks=2&timeout=50ms"
     for _ in range(3):
-        answer = ask(agent, "POST", target, '{"increment": 1}', ORDER)
+        answer = ask(diskless, "POST", target, '{"increment": 1}', ORDER)
         assert refused(answer, 503)["reached"] == 1
-    assert value(agent, "GET", "/v1/counters/orders") == 1
-    value(agent, "POST", "/v1/counters/orders", '{"increment": 1}')
-    held = ask(agent, "POST", "/v1/counters/orders?acks=1", '{"increment": 1}', ORDER)
+    assert value(diskless, "GET", "/v1/counters/orders") == 1
+    value(diskless, "POST", "/v1/counters/orders", '{"increment": 1}')
+    held = ask(diskless, "POST", "/v1/counters/orders?acks=1", '{"increment": 1}', ORDER)
     assert held[::2] == (200, {"value": 1}), "the answer to that request, not the present value"
 
 
