@@ -150,7 +150,7 @@ class Vivaldi:
     others: dict[str, Coordinate] = field(default_factory=dict)
     """The last coordinate of each running member."""
 
-    _latest: dict[str, deque[float]] = field(default_factory=dict)
+    _latest: dict[str, tuple[float, ...]] = field(default_factory=dict)
     _misses: deque[float] = field(
         default_factory=lambda: deque([0.0] * ADJUSTMENT_WINDOW, ADJUSTMENT_WINDOW)
     )
@@ -177,8 +177,7 @@ class Vivaldi:
         self._latest.pop(name, None)
 
     def _filtered(self, name: str, rtt: float) -> float:
-        samples = self._latest.setdefault(name, deque(maxlen=LATENCY_SAMPLES))
-        samples.append(rtt)
+        samples = self._latest[name] = (*self._latest.get(name, ()), rtt)[-LATENCY_SAMPLES:]
         if len(self._latest) > MAX_FILTERED:
             del self._latest[next(iter(self._latest))]
         return sorted(samples)[len(samples) // 2]

@@ -64,6 +64,7 @@ from .wire.messages import (
     Want,
     decode_parcel,
     encode_claims,
+    new_ack,
 )
 from .wire.sealing import Dropped
 from .wire.user_messages import UserMessage
@@ -148,17 +149,20 @@ class Dispatcher:
         sender, epoch, _, messages, ignored = datagram
         if ignored:
             self._drops.update(ignored)
-        me = self._membership.me
-        if sender == me.name:
+        if sender == self._membership.me.name:
             self._on_namesake(datagram, back, now)
             raise Dropped("own name")
         self._epoch = epoch
-        if not _COSTLY.isdisjoint(map(type, messages)):
-            for message in messages:
-                if type(message) in _COSTLY:
-                    self._limit(sender, now)
         for message in messages:
-            self._handle(message, back, now)
+            if type(message) in _COSTLY:
+                self._limit(sender, now)
+        for message in messages:
+            if type(message) is Probe:  # an idle cluster sends little else than these two
+                self._on_probe(message, back, now)
+            elif type(message) is Ack:
+                self._on_ack(message, back, now)
+            else:
+                self._handle(message, back, now)
         known = self._membership.get(sender)
         if known is None or known.epoch != epoch or known.state not in _UNDISPUTED:
             self._introduce(known, back, epoch, now)
@@ -241,10 +245,6 @@ class Dispatcher:
             return
         source, sender, _ = back
         match message:
-            case Probe():
-                self._on_probe(message, back, now)
-            case Ack():
-                self._on_ack(message, back, now)
             case Piece():
                 frame = self._chunks.on_piece(message, sender, source, now)
                 if frame is not None:
@@ -336,6 +336,8 @@ class Dispatcher:
                 self._keys.on_keyring(message, back, now)
             case SecretOf():
                 self._keys.on_secret(message, back)
+            case Probe() | Ack():
+                raise Dropped("malformed")  # in a parcel: `take` has those of datagrams
             case _:
                 self._users(message, sender, self._epoch, now)
 
@@ -366,16 +368,18 @@ class Dispatcher:
         self._handle(self._keys.believed(message, back.name, self._epoch), back, now)
 
     def _on_probe(self, probe: Probe, back: Recipient, now: int) -> None:
-        if probe.target != self._membership.me.name:
+        sequence, target, data, table, turn = probe
+        me, name = self._membership.me, back.name
+        if target != me.name:
             self._drops["not for us"] += 1
             if back.key:  # it means us, by a former name
                 self.call_back(back, now)
             return
-        self._prober.probe_order.catch_up(probe.round)
-        ack = Ack(probe.sequence, self._replication.hash(), self._membership.digest)
+        self._prober.probe_order.catch_up(turn)
+        mine = self._replication.hash()
         before: list[bytes] = []
-        position = self._coordinates.piggyback(back.name)
-        if self._asked[0] == back.name and self._asked[1]:
+        position = self._coordinates.piggyback(name)
+        if self._asked[1] and self._asked[0] == name:
             position = self._coordinates.with_clock(self._clock.answer(self._asked[1]))
             self._asked = "", 0
         if position is not None:  # before the `Ack`, which measures the round trip
@@ -383,30 +387,32 @@ class Dispatcher:
         latest = self._latest()
         if latest is not None:
             before.append(latest)
-        me = self._membership.me
         if me.state is LEFT:  # also before it: so another leaving member does not count this `Ack`
             before.append(encode_claims([encode_claim(me)]))
-        self._outbox.send_message(back, ack, *before)
-        self._compare_digests(back, probe, ack.data, now)
+        self._outbox.send_message(back, new_ack((sequence, mine, self._membership.digest)), *before)
+        self._compare_digests(back, data, table, mine, now)
 
     def _on_ack(self, ack: Ack, back: Recipient, now: int) -> None:
+        sequence, data, table = ack
         mine = self._replication.hash()
-        asked_by = self._prober.on_ack(ack.sequence, back.name, self._epoch, now)
+        asked_by = self._prober.on_ack(sequence, back.name, self._epoch, now)
         if asked_by is not None:
-            origin, sequence = asked_by
-            self._outbox.send_message(origin, Ack(sequence, mine, self._membership.digest))
-        self._compare_digests(back, ack, mine, now)
+            origin, its_sequence = asked_by
+            self._outbox.send_message(origin, Ack(its_sequence, mine, self._membership.digest))
+        self._compare_digests(back, data, table, mine, now)
         if self._membership.me.state is LEFT:
-            self._leave.on_ack(ack.sequence, now)
+            self._leave.on_ack(sequence, now)
 
-    def _compare_digests(self, back: Recipient, theirs: Probe | Ack, mine: bytes, now: int) -> None:
+    def _compare_digests(
+        self, back: Recipient, data: bytes, table: bytes, mine: bytes, now: int
+    ) -> None:
         """Where the hashes of a member differ from ours, find out what this member lacks. `mine` is
         the one of our data.
         """
-        if self._membership.get(back.name) is None:
-            return  # what is kept of others is bounded by the table of members
-        self._replication.on_hash(back.name, self._epoch, theirs.data, mine, now)
-        self._anti_entropy.on_digest(back, theirs.data, theirs.table, now)
+        name = back.name
+        if self._membership.get(name) is not None:  # so that the table bounds what is kept
+            self._replication.on_hash(name, self._epoch, data, mine, now)
+            self._anti_entropy.on_digest(back, data, table, now)
 
 
 def _is_elsewhere(claim: Claim, former: Claim) -> bool:

@@ -13,13 +13,16 @@ from heapq import heapify, heappop, heappush
 Action = Callable[[int], None]
 """What a timer does when it is due, given the time now."""
 
+Timer = tuple[int, int, Hashable, Action]
+"""When it is due, as which one it was set, its key, and what it does."""
+
 
 class Timers:
     """Actions by the time they are due; equal times fire in the order they were set."""
 
     def __init__(self) -> None:
-        self._heap: list[tuple[int, int, Hashable]] = []
-        self._live: dict[Hashable, tuple[int, int, Action]] = {}
+        self._heap: list[Timer] = []
+        self._live: dict[Hashable, Timer] = {}
         self._sequence = 0
         self.next: int | None = None
         """The time of the earliest timer."""
@@ -28,8 +31,8 @@ class Timers:
         """Let `action` happen at time `at` (ns), instead of what was set under `key` before."""
         self._sequence += 1
         moved = key in self._live
-        self._live[key] = (at, self._sequence, action)
-        heappush(self._heap, (at, self._sequence, key))
+        self._live[key] = timer = (at, self._sequence, key, action)
+        heappush(self._heap, timer)
         if moved:
             self._drop_stale()
         else:
@@ -44,9 +47,9 @@ class Timers:
 
     def due(self, now: int) -> Iterator[Action]:
         """Take the actions due by `now`, in order; those that they set for `now` or earlier too."""
-        while self._heap and self._heap[0][0] <= now:
-            key = heappop(self._heap)[2]
-            action = self._live.pop(key)[2]
+        while self.next is not None and self.next <= now:
+            _, _, key, action = heappop(self._heap)
+            del self._live[key]
             self._drop_stale()
             yield action
 
@@ -54,14 +57,15 @@ class Timers:
         """See that the earliest entry is of a timer that is set, and that few others are not."""
         heap, live = self._heap, self._live
         if len(heap) > 64 + 4 * len(live):
-            heap[:] = [(at, sequence, key) for key, (at, sequence, _) in live.items()]
+            heap[:] = live.values()
             heapify(heap)
         while heap:
-            _, sequence, key = heap[0]
-            if key in live and live[key][1] == sequence:
-                break
+            first = heap[0]
+            if live.get(first[2]) is first:
+                self.next = first[0]
+                return
             heappop(heap)
-        self.next = heap[0][0] if heap else None
+        self.next = None
 
     def clear(self) -> None:
         self._heap.clear()

@@ -160,17 +160,17 @@ class Driver:
         self, host: Host, datagram: bytes, sender: Host, source: Address, cause: int
     ) -> None:
         """A datagram reaches a host, and the process on it if there is one."""
-        kind = DELIVER
+        kind, waits = DELIVER, host.waits
         if host.peer is None:
             kind = Kind.REFUSE if host.powered else Kind.VANISH
-        elif host.is_full:
+        elif waits and host.is_full:
             kind = Kind.VANISH
             self.befell["inbox full"] += 1
         self._at = self.trace.record(
             self.queue.now, kind, host.index, sender.index, datagram, cause
         )
         if kind is DELIVER:
-            self._take(host, datagram, source)
+            (self._keep if waits else self._receive)(host, datagram, source)
         elif kind is Kind.REFUSE:
             self._refuse(host, datagram, source)
 
@@ -194,15 +194,12 @@ class Driver:
         if host.peer is not None and not host.is_full:
             now = self.queue.now
             self._at = self.trace.record(now, Kind.BOUNCE, host.index, refuser.index, quoted, cause)
-            self._take(host, quoted, None)
+            (self._keep if host.waits else self._receive)(host, quoted, None)
 
-    def _take(self, host: Host, datagram: bytes, source: Address | None) -> None:
-        """Give a datagram to a process, or keep it while that is busy or paused."""
-        if host.waits:
-            host.inbox.append((datagram, source, self._at))
-            self._serve_soon(host)
-        else:
-            self._receive(host, datagram, source)
+    def _keep(self, host: Host, datagram: bytes, source: Address | None) -> None:
+        """Keep a datagram while its process is busy or paused."""
+        host.inbox.append((datagram, source, self._at))
+        self._serve_soon(host)
 
     def _receive(self, host: Host, datagram: bytes, source: Address | None) -> None:
         """A process receives a datagram; without a source, one of its own that was refused."""
@@ -358,24 +355,21 @@ class Driver:
             self.wiretap.sent(host.process, datagram)
         self.watch.channel.sent(host, datagram, now, calm=self.calm)
         target = self._at_address.get(address)
-        copies = self.network.carry(host.index, target.index, datagram, now) if target else ()
-        if target is not None and not self.network.intact:
-            self._record(host, target, datagram, now)
-        if target is None or not copies:
-            peer = NOBODY if target is None else target.index
-            lost = self.trace.record(now, Kind.LOSE, host.index, peer, datagram, self._at)
-            if target is not None:
-                takes = self.network.rejected(host.index, target.index, now)
-                if takes is not None:
-                    quoted = datagram[:QUOTED]
-                    self.queue.put(now + takes, self._bounce, host, quoted, target, lost)
+        if target is None:
+            self.trace.record(now, Kind.LOSE, host.index, NOBODY, datagram, self._at)
             return
-        for copy in copies:
-            if copy.bent:
-                self.watch.channel.altered(copy.datagram)
-            self.queue.put(
-                now + copy.delay, self._arrive, target, copy.datagram, host, host.seen_as, self._at
-            )
+        copies = self.network.carry(host.index, target.index, datagram, now)
+        if not self.network.intact:
+            self._record(host, target, datagram, now)
+        if not copies:
+            lost = self.trace.record(now, Kind.LOSE, host.index, target.index, datagram, self._at)
+            takes = self.network.rejected(host.index, target.index, now)
+            if takes is not None:
+                self.queue.put(now + takes, self._bounce, host, datagram[:QUOTED], target, lost)
+        for delay, copy, bent in copies:
+            if bent:
+                self.watch.channel.altered(copy)
+            self.queue.put(now + delay, self._arrive, target, copy, host, host.seen_as, self._at)
 
     def _record(self, host: Host, target: Host, datagram: bytes, now: int) -> None:
         """Somebody may record a datagram, and repeat it."""
@@ -399,8 +393,8 @@ class Driver:
             return
         due = host.clocks.virtual(wanted)
         if host.due is None or due < host.due:
-            host.due = due = max(due, self.queue.now)
-            self.queue.put(due, self._wake, host)
+            host.due = max(self.queue.now, due)
+            self.queue.put(host.due, self._wake, host)
 
     def rebind(self, host: Host, *, forwarded: bool) -> None:
         """Let a NAT give a host a new address, where its datagrams come from.

@@ -18,9 +18,9 @@ from coterie.sim import Simulation
 from tests.agent.http.served import served
 
 MOST = {
-    "a settled probe and its answer": 300,
+    "a settled probe and its answer": 285,
     "a write": 36,
-    "a read over HTTP": 465,
+    "a read over HTTP": 445,
     "an entry that a newcomer takes over": 28,
 }
 """The bounds."""

@@ -179,11 +179,10 @@ class Comparisons:
             self._done(source, None, now)
 
     def resume(self, name: str, now: int) -> None:
-        """Begin anew with this member, if the other one failed before the end."""
-        if self._with is None and self._store.comparer.progress is not None:
-            other = self._membership.get(name)
-            if other is not None:
-                self.begin(other, now)
+        """A comparison is not complete: begin anew with this member if the other one has failed."""
+        other = self._membership.get(name)
+        if other is not None:
+            self.begin(other, now)
 
     def _ask(self, now: int) -> None:
         """Send the next request, when all leaves are hashed and sorted."""

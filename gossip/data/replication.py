@@ -40,6 +40,9 @@ SEEN_BYTES = 6
 """The part of `hash` that stands for the causal context. Among a million hashes a day, two of
 different contexts are equal once in 700,000 years."""
 
+NOT_HASHED = bytes(HASH_BYTES - SEEN_BYTES)
+"""The other part, until all leaves are hashed."""
+
 REPAIR_AFTER = 10 * SECOND
 """How long a member has to have other data, though it has seen the same events, before that is
 repaired. Nothing that is under way lasts so long."""
@@ -210,18 +213,19 @@ class Replication:
 
     def on_hash(self, name: str, epoch: int, data: bytes, mine: bytes, now: int) -> None:
         """A member has told the hash of its data; `mine` is that of ours."""
-        self.comparisons.resume(name, now)
-        if data[:SEEN_BYTES] != mine[:SEEN_BYTES]:
+        store = self._store
+        if store.comparer.progress is not None:
+            self.comparisons.resume(name, now)
+        if data != mine and data[:SEEN_BYTES] != mine[:SEEN_BYTES]:
             self._fall_behind(name, None, now)
             return
-        if self._context[0] != self._store.version:
-            self._context = self._store.version, self._store.context.copy()
-        if self._seen.get(name) is self._context[1]:
-            self.stability.look_soon(now)
-        else:
+        if self._context[0] != store.version:
+            self._context = store.version, store.context.copy()
+        if self._seen.get(name) is not self._context[1]:
             self._note(name, epoch, self._context[1], now)
-        unknown = bytes(HASH_BYTES - SEEN_BYTES)
-        if data == mine or unknown in (data[SEEN_BYTES:], mine[SEEN_BYTES:]):
+        elif store.log:
+            self.stability.look_soon(now)
+        if data == mine or NOT_HASHED in (data[SEEN_BYTES:], mine[SEEN_BYTES:]):
             return
         version, since = self._differs
         if version != self._store.version:

@@ -8,7 +8,7 @@ sent to all again.
 
 from __future__ import annotations
 
-from math import dist
+from math import dist, hypot
 
 from coterie.gossip.common_clock import Reading
 from coterie.gossip.coordinates import Coordinate, distance
@@ -143,5 +143,5 @@ def _moved(old: Coordinate, new: Coordinate) -> bool:
         + abs(old.height - new.height)
         + abs(old.adjustment - new.adjustment)
     )
-    from_origin = dist(new.place, Coordinate().place) + new.height
+    from_origin = hypot(*new.place) + new.height
     return move > max(MOVE_SECONDS, SHARE * from_origin) or abs(old.error - new.error) > SHARE

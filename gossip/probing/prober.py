@@ -30,10 +30,10 @@ from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import (
     NOT_TO_BE_DONE,
     Nack,
-    Probe,
     ProbeRequest,
     encode,
     encode_claims,
+    new_probe,
 )
 
 from .probe_order import ProbeOrder
@@ -170,7 +170,7 @@ class Prober:
     def send_probe(self, sequence: int, target: Claim, *frames: bytes) -> None:
         """Send a probe with this number, and more frames."""
         order, table = self.probe_order.round, self._membership.digest
-        probe = encode(Probe(sequence, target.name, self._data(), table, order))
+        probe = encode(new_probe((sequence, target.name, self._data(), table, order)))
         if target.state is not ALIVE:  # a suspect learns of it here first, and refutes
             frames = (encode_claims([encode_claim(target)]), *frames)
         datagram = self._outbox.send(target, *frames, probe)
@@ -245,10 +245,9 @@ class Prober:
 
     def _find_pending(self, sequence: int) -> Pending | None:
         """The probe under way whose first or second datagram has this number."""
-        for pending in self._pending.values():
-            if sequence in (pending.sequence, pending.second[0]):
-                return pending
-        return None
+        if sequence in self._pending:
+            return self._pending[sequence]
+        return next((each for each in self._pending.values() if each.second[0] == sequence), None)
 
     def _end_probe(self, pending: Pending, outcome: str) -> None:
         self.outcomes[outcome] += 1

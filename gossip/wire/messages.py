@@ -628,8 +628,8 @@ def encode_sender(name: str, epoch: int) -> bytes:
 
 
 # A named tuple's own constructor is a call in Python around this one.
-_new_probe: Callable[[Any], Probe] = partial(tuple.__new__, Probe)
-_new_ack: Callable[[Any], Ack] = partial(tuple.__new__, Ack)
+new_probe: Callable[[Any], Probe] = partial(tuple.__new__, Probe)
+new_ack: Callable[[Any], Ack] = partial(tuple.__new__, Ack)
 
 
 def _probe(frame: Any) -> Probe:
@@ -642,7 +642,7 @@ def _probe(frame: Any) -> Probe:
         raise ValueError
     if type(target) is not str or not names_somebody(target):
         raise ValueError
-    return _new_probe(frame[1:])
+    return new_probe(frame[1:])
 
 
 def _ack(frame: Any) -> Ack:
@@ -651,7 +651,7 @@ def _ack(frame: Any) -> Ack:
         raise ValueError
     if type(table) is not bytes or not len(data) == len(table) == HASH_BYTES:
         raise ValueError
-    return _new_ack(frame[1:])
+    return new_ack(frame[1:])
 
 
 def _decode_claims(value: Any) -> tuple[tuple[Claim, ...], tuple[str, ...]]:

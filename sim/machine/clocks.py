@@ -23,10 +23,9 @@ class Clocks:
     def __init__(self, queue: EventQueue, uptime: int) -> None:
         self._queue = queue
         self._monotonic = uptime  # ahead of virtual time; at the start it differs by host
-        self._wall = 0  # ahead of the true time, the drift left out
+        self._wall = EPOCH  # likewise
         self._drift = 0  # nanoseconds gained per second
-        self._since = 0  # when it began to drift like this, and what it had gained by then
-        self._gained = 0
+        self._since = 0  # when it began to drift like this; what it gained before is in the above
 
     @property
     def drifts(self) -> bool:
@@ -35,30 +34,29 @@ class Clocks:
 
     def monotonic(self) -> int:
         """The clock that protocols read `now` from. Those of two hosts have no relation."""
-        if self._drift:
-            return self._queue.now + self._monotonic + self._gain()
-        return self._queue.now + self._monotonic + self._gained
+        return self._queue.now + self._monotonic + (self._drift and self._gain())
 
     def wall(self) -> int:
         """The time of day on this host."""
-        return EPOCH + self._queue.now + self._wall + self._gain()
+        return self._queue.now + self._wall + (self._drift and self._gain())
 
     def virtual(self, monotonic: int) -> int:
         """The virtual time at which the monotonic clock shows `monotonic`, or the first at which it
         shows more.
         """
         if not self._drift:
-            return monotonic - self._monotonic - self._gained
-        to_go = monotonic - self._monotonic - self._gained - self._since
+            return monotonic - self._monotonic
+        to_go = monotonic - self._monotonic - self._since
         return self._since - (-to_go * BILLION // (BILLION + self._drift))
 
     def set_wall(self, ahead: int) -> None:
         """Set the wall clock `ahead` nanoseconds ahead of the true time."""
-        self._wall = ahead - self._gain()
+        self._wall = EPOCH + ahead - self._gain()
 
     def set_drift(self, drift: int) -> None:
         """Let both clocks gain that many nanoseconds per second from now on."""
-        self._gained = self._gain()
+        self._monotonic += self._gain()
+        self._wall += self._gain()
         self._since = self._queue.now
         self._drift = drift
 
@@ -70,7 +68,7 @@ class Clocks:
             self._monotonic += by
 
     def _gain(self) -> int:
-        return self._gained + (self._queue.now - self._since) * self._drift // BILLION
+        return (self._queue.now - self._since) * self._drift // BILLION
 
 
 def drift(seconds_per_second: object) -> int:

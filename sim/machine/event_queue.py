@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import heappop, heappush
+from itertools import count
 from math import isfinite
 from typing import Any
 
@@ -27,13 +28,12 @@ class EventQueue:
     def __init__(self) -> None:
         self.now = 0
         self._entries: list[Entry] = []
-        self._sequence = 0
+        self._sequence = count()
 
     def put(self, at: int, action: Callable[..., object], *arguments: object) -> None:
         """Call `action(*arguments)` at `at`, which is not in the past. Costs O(log n)."""
         assert at >= self.now, f"{at} is before {self.now}"
-        self._sequence += 1
-        heappush(self._entries, (at, self._sequence, action, arguments))
+        heappush(self._entries, (at, next(self._sequence), action, arguments))
 
     def advance(self, until: int) -> None:
         """Run every event up to and at `until`, in order, and set `now` to `until`."""
