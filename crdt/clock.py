@@ -103,10 +103,10 @@ class HybridClock:
         """Move this clock up to received stamps, as far as `max_drift_ns` allows, so that the next
         ticks are later.
         """
-        if not stamps or max(stamps) <= self._last:
+        if not stamps or (latest := max(stamps)) <= self._last:
             return
         bound = self._bound(self._now())
-        for stamp in stamps:
+        for stamp in stamps if latest > bound else (latest,):
             if stamp > bound:
                 self.drifted += 1
             elif stamp > self._last:

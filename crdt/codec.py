@@ -30,9 +30,9 @@ begin with another version byte and the baseline's id, and `known` has only what
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, chain, islice, pairwise, repeat
-from operator import lt, sub
+from operator import itemgetter, lt, sub
 from typing import Any
 
 import msgpack
@@ -54,7 +54,8 @@ AHEAD_SPANS_MAX = 2**20
 each key that is ahead of it, so without a limit a short message could take much memory.
 """
 
-_pack = msgpack.Packer().pack
+pack_small: Callable[[Any], bytes] = msgpack.Packer().pack
+"""As `values.pack`, in a third of the time where there is little to pack: it has its buffer."""
 
 
 # Writing.
@@ -73,7 +74,7 @@ def encode(kind: int, fragment: Fragment, *, based: bool = False) -> bytes:
         for key, mark in sorted(fragment.marks.items())
     ]
     batches = [_flat(fragment.batches, indexes)] if fragment.batches else []
-    return head + _pack(
+    return head + pack_small(
         [kind, list(indexes), fragment.complete, known, live, *columns, marks, *batches]
     )
 
@@ -92,23 +93,16 @@ def _columns(
     entries: Mapping[bytes, Entry], indexes: dict[str, int]
 ) -> tuple[list[int], list[Any], list[int], list[Any]]:
     """The writes in order of replica and counter: their dots, keys, stamps and payloads."""
-    replicas: list[str] = []
-    counters: list[int] = []
-    stamps: list[int] = []
-    payloads: list[Payload] = []
-    for entry in entries.values():
-        for stamp, replica, counter, payload in entry:
-            replicas.append(replica)
-            counters.append(counter)
-            stamps.append(stamp)
-            payloads.append(payload)
-    keys = list(entries)
-    if len(keys) != len(counters):
+    keys, writes = list(entries), list(chain.from_iterable(entries.values()))
+    if len(keys) != len(writes):
         keys = [key for key, entry in entries.items() for _ in entry]
+    replicas, counters = [write[1] for write in writes], [write[2] for write in writes]
     if not _in_order(replicas, counters):
-        table = sorted(zip(replicas, counters, keys, stamps, payloads, strict=True))
-        columns: list[list[Any]] = [[row[column] for row in table] for column in range(5)]
-        replicas, counters, keys, stamps, payloads = columns
+        places = sorted(range(len(writes)), key=counters.__getitem__)
+        places.sort(key=replicas.__getitem__)
+        in_order: Callable[[Any], Any] = itemgetter(*places)
+        keys, writes, replicas, counters = map(in_order, (keys, writes, replicas, counters))
+    stamps, payloads = [write[0] for write in writes], [write[3] for write in writes]
     live = _live(replicas, counters, indexes)
     return live, pack_keys(keys), pack_stamps(stamps), pack_payloads(payloads)
 
@@ -144,31 +138,7 @@ def encode_write(kind: int, key: bytes, event: Event) -> bytes:
         pack_payloads([payload]),
         [],
     ]
-    return head + _pack(rest)[1:]
-
-
-Named = tuple[list[str], list[int]]
-"""The names of replicas, and the spans of a context as places among them."""
-
-
-def names_of(replica: str, beyond: CausalContext) -> Named:
-    """Those of a context, behind this replica."""
-    indexes = {replica: 0}
-    flat = _flat(beyond.spans(), indexes)
-    return list(indexes), flat
-
-
-def encode_ahead(kind: int, key: bytes, write: Write, names: Named) -> bytes:
-    """A leaf with one write and a context of its own, whose `names_of` are these: the same bytes as
-    from `encode`, several times faster.
-    """
-    (stamp, _, counter, payload), (replicas, beyond) = write, names
-    dot = [0, counter, 0]
-    place = [key, [0], b""] if len(key) <= PREFIX_BYTES_MAX else pack_keys([key])
-    stamps, payloads = [stamp] if stamp else [], pack_payloads([payload])
-    mark = [key, [], beyond]
-    rest = [dot, dot, place, stamps, payloads, [mark]]
-    return _FORMAT_BYTE + _pack([kind, replicas, False, *rest])
+    return head + pack_small(rest)[1:]
 
 
 def _common(kind: int, base: Base) -> tuple[bytes, list[int], int]:
@@ -181,8 +151,8 @@ def _common(kind: int, base: Base) -> tuple[bytes, list[int], int]:
     spans = _flat(known.spans(), indexes)
     (*_, at) = (place for place in range(0, len(spans), 3) if spans[place] == indexes[replica])
     spans[at + 2] = -spans[at + 1]
-    nine_follow = _FORMAT_BYTE + _pack([None] * 9)[:1]
-    return nine_follow + _pack([kind, list(indexes), False])[1:], spans, at
+    nine_follow = _FORMAT_BYTE + pack_small([None] * 9)[:1]
+    return nine_follow + pack_small([kind, list(indexes), False])[1:], spans, at
 
 
 # Reading.

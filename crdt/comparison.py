@@ -23,6 +23,19 @@ Range = tuple[bytes, bytes | None]
 """The keys from the first to before the second; None is the end of all keys."""
 
 
+class RangeContext(CausalContext):
+    """What the other replica had seen of a range of keys that was taken over as it was.
+
+    It is the extra context of all these keys, and is saved once, and not with each of them. So
+    their records need not be written again when the context of all keys has caught up.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, known: CausalContext) -> None:
+        super().__init__(known.beyond_baseline(), known.baseline)
+
+
 class Comparison(NamedTuple):
     """How far a comparison has come."""
 

@@ -19,9 +19,10 @@ Ends are whole tenths of a second. So writes that end at about the same time do 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from heapq import heappop, heappush
 from itertools import chain
+from operator import itemgetter
 
 from .clock import HybridClock
 from .fragment import Entry, Payload
@@ -108,10 +109,13 @@ class Ends:
         if key not in self.at or end < self.at[key]:
             self._plan(key, end)
 
-    def follow(self, *changed: Iterable[bytes]) -> None:
-        """The writes of these keys have changed."""
+    def follow(self, leaves: Mapping[bytes, Entry], gone: Iterable[bytes]) -> None:
+        """These keys have these writes now, or none."""
         entries, at, now = self._entries, self.at, 0
-        for key in chain(*changed):
+        payloads = map(itemgetter(3), chain.from_iterable(leaves.values()))
+        if not at and ENDING.isdisjoint(map(type, payloads)):
+            return
+        for key in chain(leaves, gone):
             for write in entries.get(key, ()):
                 if type(write[3]) in ENDING:
                     now = now or self._clock.present()

@@ -11,10 +11,10 @@ from hashlib import blake2b
 from heapq import merge
 from itertools import islice
 
-from msgpack import Packer
 from sortedcontainers import SortedSet
 
-from .comparison import Comparison, Range
+from .codec import pack_small
+from .comparison import Comparison, Range, RangeContext
 from .context import MAX_COUNTER, CausalContext, Dot
 from .expiry import is_over, lasting
 from .fragment import NO_MARK, Entry, Fragment, Write, dots, is_seen, union
@@ -23,6 +23,7 @@ from .replicated import stamps
 from .values import ENDING, REMOVED, pack
 
 SIZE_BITS = 32
+SIZES = 2**SIZE_BITS - 1
 
 HASH_BITS = 128
 """The size of the hash of a leaf."""
@@ -101,30 +102,32 @@ class LeafHashes:
 
     def hash_leaves(self, number: int) -> None:
         """Hash that many of the leaves that have changed."""
-        entries, leaf_type, packer = self._kernel.entries, self._kernel.schema.leaf_type, Packer()
+        entries, leaf_type = self._kernel.entries, self._kernel.schema.leaf_type
+        changed, hashes, has_hidden = self.changed, self._hashes, bool(self.hidden)
         # From the end: a dict whose first keys are gone is slow to find the next one.
-        for _ in range(min(number, len(self.changed))):
-            key = next(reversed(self.changed))
+        for _ in range(min(number, len(changed))):
+            key = next(reversed(changed))
             held = entries.get(key, ())
             entry = lasting(held)
             if entry is not held or key in self._ending:
                 self._measure_ending(key, [write for write in held if type(write[3]) in ENDING])
             shown = entry and leaf_type(key).visible(entry)
-            fresh = _leaf_hash(packer.pack([key, entry])) if shown else 0
+            fresh = _leaf_hash(key, entry) if shown else 0
             if not fresh and self._is_hidden(key):
                 self.hidden.add(key)
-            elif self.hidden:
+                has_hidden = True
+            elif has_hidden:
                 self.hidden.discard(key)
-            before = self._hashes.pop(key, 0)
+            before = hashes.pop(key, 0)
             self._joined ^= (before ^ fresh) >> SIZE_BITS
-            self.size += fresh % 2**SIZE_BITS - before % 2**SIZE_BITS
+            self.size += (fresh & SIZES) - (before & SIZES)
             if fresh:
-                self._hashes[key] = fresh
-            last, _ = self.changed.popitem()
-            if last != key:  # it was noted meanwhile
-                self.changed[last] = None
-        if not self.changed:
-            self.changed.clear()  # an emptied one keeps its memory
+                hashes[key] = fresh
+            last, _ = changed.popitem()
+            if last is not key:  # it was noted meanwhile
+                changed[last] = None
+        if not changed:
+            changed.clear()  # an emptied one keeps its memory
         self._tag = _tag(self._joined)
 
     def _measure_ending(self, key: bytes, writes: Sequence[Write]) -> None:
@@ -194,13 +197,17 @@ def _short(joined: int) -> bytes:
 
 def _hash_of(key: bytes, entry: Entry) -> int:
     """The hash of a leaf without its size; 0 where nothing is left of it."""
-    return _leaf_hash(pack([key, entry])) >> SIZE_BITS if entry else 0
+    return _leaf_hash(key, entry) >> SIZE_BITS if entry else 0
 
 
-def _leaf_hash(data: bytes) -> int:
+def _leaf_hash(key: bytes, entry: Entry) -> int:
     """The hash of an encoded leaf, and in its last bits the size."""
-    hashed = int.from_bytes(blake2b(data, digest_size=16).digest(), "big")
-    return hashed << SIZE_BITS | len(data)
+    data, hashed = pack_small((key, entry)), _NOTHING_HASHED.copy()
+    hashed.update(data)
+    return int.from_bytes(hashed.digest()) << SIZE_BITS | len(data)
+
+
+_NOTHING_HASHED = blake2b(digest_size=HASH_BITS // 8)
 
 
 class Comparer:
@@ -216,6 +223,8 @@ class Comparer:
         self.here: SortedSet[bytes] | None = None
         """The keys of which something was known here before a comparison brought it, where these
         are few. Then nothing need be hashed or sorted for it."""
+        self.taken: list[Fragment] = []
+        """The ranges that were taken over as they were, until the store saves them."""
         self.repaired = 0
         """How many leaves differed from those of a replica that had seen the same events."""
         self.compared = 0
@@ -274,8 +283,10 @@ class Comparer:
         here = [*self._keys(range_)]
         if not here and self._is_simple(fragment, comparison.known):
             draft._plan.leaves = dict(fragment.entries)
-            draft._plan.extra = dict.fromkeys(fragment.entries, fragment.known)
-            draft._plan.events = {key: [] for key in fragment.entries}
+            known: CausalContext = RangeContext(fragment.known)
+            draft._plan.extra = dict.fromkeys(fragment.entries, known)
+            self.taken.append(fragment)
+            draft._plan.events = dict.fromkeys(fragment.entries, [])  # noqa: RUF024  # never changed
             draft._plan.comparison = comparison
             self._kernel._accept(draft)
             self._end()

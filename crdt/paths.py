@@ -57,7 +57,7 @@ def walk(path: bytes, types: Mapping[int, Kind]) -> Iterator[Step]:
         types = kind.INSIDE
 
 
-def leaf_type(path: bytes, types: Mapping[int, Kind]) -> Kind:
+def leaf_type(path: bytes, types: Mapping[int, Kind] = TYPES) -> Kind:
     """The type of the value that a valid path leads to."""
     # Not by `walk`: sorting asks for the type of each key. Most are a name without zero bytes, the
     # type, and the leaf.

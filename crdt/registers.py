@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, Sequence, ValuesView
 from heapq import nsmallest
+from operator import length_hint
 
 from .clock import MAX_TIMESTAMP
 from .door import changes
@@ -31,7 +32,6 @@ from .values import (
     ENDING,
     SCALARS,
     SMALL_TEXT,
-    TEXTS,
     Timed,
     Value,
     check_timed,
@@ -308,9 +308,9 @@ class _Values(ValuesView[Value]):
 def _usual(keys: Sequence[bytes], payloads: Sequence[Payload]) -> bool:
     """Whether all keys are ASCII, and all values small and normalised already."""
     return (
-        {key[:1] for key in keys} == {b"\x01"}
+        min(keys)[:1] == max(keys)[:1] == b"\x01"
         and b"".join(keys).isascii()
         and max(map(len, keys)) <= MAX_KEY_BYTES
         and set(map(type, payloads)) <= SCALARS
-        and max((len(each) for each in payloads if type(each) in TEXTS), default=0) < SMALL_TEXT
+        and max(map(length_hint, payloads)) < SMALL_TEXT  # 0 for what is no text
     )

@@ -21,13 +21,14 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
-from itertools import islice
+from itertools import chain, islice, repeat, takewhile
+from operator import methodcaller
 from typing import Self, TypeVar
 
 from .batch import EVENTS_MAX, MESSAGE_BYTES_MAX, Attempt, Batches, Block, Missing, needed
 from .clock import MAX_TIMESTAMP, HybridClock
-from .codec import Named, baseline_of, encode, encode_ahead, names_of
-from .comparison import Comparison
+from .codec import baseline_of, encode, pack_small
+from .comparison import Comparison, RangeContext
 from .context import NO_BASELINE, Baseline, CausalContext, Span
 from .door import AT_ONCE, REFUSED, Door, changes
 from .errors import CrdtError
@@ -63,6 +64,7 @@ from .store_format import (
     INTERNAL,
     LEAF,
     ONE,
+    RANGE,
     STORE,
     Names,
     Record,
@@ -71,9 +73,10 @@ from .store_format import (
     decode_message,
     event_records,
     parse_key,
+    range_record,
     read_records,
 )
-from .values import REMOVED, Ended, pack
+from .values import REMOVED, Ended
 
 __all__ = ["INTERNAL", "Store", "parse_key"]
 
@@ -81,6 +84,8 @@ T = TypeVar("T", bound=Replicated)
 
 _INTERNAL_KEYS = escape(encode_key(INTERNAL))
 """The beginning of their keys."""
+
+_IS_INTERNAL = methodcaller("startswith", _INTERNAL_KEYS)
 
 WIDE = 8
 """The most replicas that a context tells of one by one, beside those that write now: some 150 bytes
@@ -143,7 +148,8 @@ class Store(Kernel):
         self._saved_baseline = NO_BASELINE
         self._summary = (-1, b"")
         self._ahead = (-1, NOTHING, NOTHING)
-        self._names: tuple[str, CausalContext, Named] = "", NOTHING, ([], [])
+        self._ranges: dict[bytes, CausalContext] = {}
+        """The contexts of the ranges that have records, by the keys of these."""
         self.internal: dict[bytes, None] = {}
         """The keys of `INTERNAL` names that have changed, until the node has taken them."""
         self.limits: Limits | None = None
@@ -406,29 +412,31 @@ class Store(Kernel):
 
     def _apply(self, change: Change) -> None:
         super()._apply(change)
-        changed = (*change.leaves, *change.gone)
-        if self.removals or change.removals:
+        changed = dict.fromkeys(change.leaves)
+        changed.update(dict.fromkeys(change.gone))
+        if self.removals:
             for key in changed:
                 self.removals.pop(key, None)
-            self.removals.update(change.removals)
-        self.hashes.changed.update(dict.fromkeys(changed))
-        self.hashes.changed.update(dict.fromkeys(change.events))
+        self.removals.update(change.removals)
+        changed.update(dict.fromkeys(change.events))
+        self.hashes.changed.update(changed)
         for key, spans in change.events.items():
             if key.startswith(_INTERNAL_KEYS):
                 self.internal[key] = None
-            if spans or key not in self.unsaved:
-                add(self.unsaved, key, spans)
+            if not spans:
+                self.unsaved.setdefault(key, spans)  # an empty one is replaced, and never changed
+                continue
+            add(self.unsaved, key, spans)
             if change.first:
                 add(self.unsent, key, spans)
-            if spans:
-                self._log(key, spans)
+            self._log(key, spans)
         for replica, first, last in change.batches:
             self.batches.add(replica, first, last)
             self._unsaved_batches[batch_record(replica, first)] = last.to_bytes(8, "big")
         if change.comparison is not None:
             self.comparer.progress = change.comparison
         elif self.comparer.here is not None:
-            self.comparer.here.update((*changed, *change.events))
+            self.comparer.here.update(changed)
             self._base = None  # so that each write is noted there
         if change.floor is not None:
             self._floor = union(self._floor, change.floor)
@@ -500,8 +508,9 @@ class Store(Kernel):
         return super()._join_leaves(fragment)
 
     def _forget(self, key: bytes) -> None:
+        if key not in self.extra or not self._is_brief(key):
+            add(self.unsaved, key, [])  # its record on disk has to shrink, or to go
         super()._forget(key)
-        add(self.unsaved, key, [])  # its record on disk has to shrink, or to go
         if key in self.hashes.hidden:
             self.hashes.changed[key] = None
 
@@ -748,10 +757,9 @@ class Store(Kernel):
         at, number = 0, 16
         while at < len(groups):
             part = groups[at : at + number]
-            leaves = [(key, *self.leaf(key, keys[key])) for group in part for key in group]
-            marks = {key: mark for key, entry, mark in leaves if mark != NO_MARK or not entry}
-            entries = {key: entry for key, entry, _ in leaves if entry}
-            needed = [batch for key, _, _ in leaves for batch in listed.get(key, ())]
+            some = [*chain.from_iterable(part)]
+            entries, marks = self._leaves(some, keys)
+            needed = [batch for key in some for batch in listed.get(key, ())] if listed else []
             batches = sorted({*always, *needed})
             fragment = Fragment(entries, self.context, marks, batches=batches)
             data = encode(STORE, fragment, based=True)
@@ -759,13 +767,29 @@ class Store(Kernel):
             if len(data) > size and len(part) > 1:
                 number = min(fitting, len(part) - 1)
                 continue
-            if len(data) > MESSAGE_BYTES_MAX and len(leaves) > 1:
-                groups[at : at + 1] = [[key] for key, _, _ in leaves]
+            if len(data) > MESSAGE_BYTES_MAX and len(some) > 1:
+                groups[at : at + 1] = [[key] for key in some]
                 listed = {key: batches for key, batches in listed.items() if key not in entries}
                 continue
-            yield [key for key, _, _ in leaves], data
+            yield some, data
             # A little less than would fill the next one: if it is too large, it is made again.
             at, number = at + len(part), max(1, fitting - fitting // 16)
+
+    def _leaves(
+        self, keys: Sequence[bytes], events: Mapping[bytes, tuple[Span, ...]]
+    ) -> tuple[dict[bytes, Entry], dict[bytes, Mark]]:
+        """The entries and the marks of a message with these keys."""
+        entries = dict(zip(keys, map(self.entries.get, keys, repeat(())), strict=True))
+        marks: dict[bytes, Mark] = {}
+        removals, extra = self.removals, self.extra
+        for key in keys:
+            if events[key] or key in removals or key in extra or not entries[key]:
+                entries[key], mark = self.leaf(key, events[key])
+                if mark != NO_MARK or not entries[key]:
+                    marks[key] = mark
+                if not entries[key]:
+                    del entries[key]
+        return entries, marks
 
     def summary(self) -> bytes:
         """A message without leaves: this replica's context."""
@@ -798,9 +822,9 @@ class Store(Kernel):
         """Whether `take_records` would give any."""
         return bool(self.unsaved) or self._floor_changed
 
-    def take_records(self) -> list[Record]:
-        """The changes since the last call, as records for `load`. The caller has to save them in
-        one transaction.
+    def take_records(self, prefix: bytes = b"") -> list[Record]:
+        """The changes since the last call, as records for `load` whose keys have this prefix. The
+        caller has to save them in one transaction.
         """
         self.work()
         self.settle()
@@ -818,31 +842,51 @@ class Store(Kernel):
             floor = Fragment({}, self._floor, batches=self.batches.unclear())
             records.append((FLOOR, encode(STORE, floor, based=based)))
         for key, slots in self.unsaved.items():
-            records.append((LEAF + key, self._leaf_record(key)))
-            records += event_records(slots, key)
+            if slots:
+                records += event_records(slots, key)
+        if self._ranges or self.comparer.taken:
+            records += self._range_records()
         # Last: one may have been saved just before.
         records += event_records(self._to_delete, None)
         records.extend(self._unsaved_batches.items())
-        held = self.unsaved
+        records = [(prefix + name, data) for name, data in records]
+        leaf = prefix + LEAF
+        records += [(leaf + key, self._leaf_record(key)) for key in self.unsaved]
+        held = self.unsaved, self.comparer.taken
         try:
             self.unsaved, self._to_delete, self._floor_changed = {}, [], False
-            self._unsaved_batches = {}
+            self._unsaved_batches, self.comparer.taken = {}, []
             return records
         except BaseException:  # nobody got them
-            self.unsaved = held
+            self.unsaved, self.comparer.taken = held
             raise
 
+    def _range_records(self) -> Iterator[Record]:
+        """The records of the ranges that were taken over, as long as the context lacks something of
+        theirs. They may be asked for again, until `comparer.taken` is emptied.
+        """
+        last = int.from_bytes(next(reversed(self._ranges), RANGE)[len(RANGE) :], "big")
+        for name in [
+            *takewhile(lambda name: self.context.covers(self._ranges[name]), self._ranges)
+        ]:
+            yield name, None
+            del self._ranges[name]
+        for number, taken in enumerate(self.comparer.taken, last + 1):
+            if taken.entries and not self.context.covers(taken.known):
+                self._ranges[name := RANGE + number.to_bytes(8, "big")] = taken.known
+                yield name, range_record(taken)
+
+    def _is_brief(self, key: bytes) -> bool:
+        """Whether the record of a leaf need only have one write: ten times faster than others."""
+        entry, ahead = self.entries.get(key, ()), self.extra.get(key)
+        if len(entry) != 1 or key in self.removals:
+            return False
+        _, replica, counter, _ = entry[0]
+        return ahead is None or (type(ahead) is RangeContext and counter <= ahead.seen(replica))
+
     def _leaf_record(self, key: bytes) -> bytes | None:
-        entry = self.entries.get(key, ())
-        if len(entry) == 1 and key not in self.removals and key not in self.extra:
-            return ONE + pack(entry[0])  # the usual case: ten times faster
-        if len(entry) == 1 and key not in self.removals:  # as while all keys are compared
-            beyond = self._beyond(self.extra[key])
-            if beyond:
-                replica = entry[0][1]
-                if self._names[0] != replica or self._names[1] is not beyond:
-                    self._names = replica, beyond, names_of(replica, beyond)
-                return encode_ahead(STORE, key, entry[0], self._names[2])
+        if self._is_brief(key):
+            return ONE + pack_small(self.entries[key][0])
         entry, (_, ahead) = self.leaf(key, ())
         if not entry and not ahead:
             return None
@@ -852,31 +896,28 @@ class Store(Kernel):
     def discard_records(self) -> None:
         """Drop the records that `take_records` would give, for a node without a disk."""
         self.unsaved, self._to_delete, self._floor_changed = {}, [], False
-        self._unsaved_batches = {}
+        self._unsaved_batches, self.comparer.taken = {}, []
 
     @changes(answer=AT_ONCE)
-    def load(self, records: Mapping[bytes, bytes]) -> None:
-        """Load the state that an earlier run saved. `CrdtError`, and nothing changes, when the
-        records are malformed.
+    def load(self, records: Mapping[bytes, bytes], prefix: bytes = b"") -> None:
+        """Load the state that an earlier run saved, in the records whose keys have this prefix.
+        `CrdtError`, and nothing changes, when they are malformed.
         """
-        if BASELINE in records:
-            self._saved_baseline = decode_fragment(records[BASELINE]).known.as_baseline()
+        if prefix + BASELINE in records:
+            self._saved_baseline = decode_fragment(records[prefix + BASELINE]).known.as_baseline()
             self.learn_baseline(self._saved_baseline)
-        saved = read_records(records, self.read)
+        saved = read_records(records, prefix, self.read)
         draft = self._draft()
         plan = draft._plan
         draft.context.merge(saved.context)
-        for key, entry in saved.entries.items():
-            if len(entry) == 1 and entry[0][3] is not REMOVED:
-                plan.leaves[key] = entry
-            else:
-                draft._hold(key, entry)
+        self.internal.update(dict.fromkeys(filter(_IS_INTERNAL, saved.entries)))
+        plan.leaves = saved.entries
+        for key in dict.fromkeys(saved.removed):
+            draft._hold(key, plan.leaves.pop(key))
         plan.extra = {key: ahead for key, ahead in saved.extra.items() if ahead}
         plan.floor = saved.floor
-        self.hashes.changed.update(dict.fromkeys((*saved.entries, *plan.extra)))
-        self.internal.update(
-            dict.fromkeys(key for key in saved.entries if key.startswith(_INTERNAL_KEYS))
-        )
+        self.hashes.changed.update(dict.fromkeys(plan.extra))
+        self._ranges = saved.ranges
         if saved.is_ahead:
             self.comparer.progress = Comparison()
         self.log.update(saved.log)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
-from itertools import islice
+from itertools import compress, repeat
+from operator import gt, is_, itemgetter, not_
 from typing import Any
 
 from .batch import EVENTS_MAX
-from .codec import FORMAT, decode, unpack_payloads
+from .codec import FORMAT, decode, encode, require_ints, unpack_payloads
+from .comparison import RangeContext
 from .context import NO_BASELINE, Baseline, CausalContext, Dot, Span
 from .errors import CrdtError
 from .fragment import NOTHING, Entry, Fragment, Payload, is_seen, union
@@ -16,7 +19,7 @@ from .keys import close, decode_key, split
 from .paths import check, leaf_type, walk
 from .replicated import Replicated
 from .schema import TYPES, Kind, Leaves
-from .values import REMOVED, unpack_all
+from .values import REMOVED, pack, unpack, unpack_all
 
 STORE = 0
 """The kind of a store's fragments; those of the types are greater."""
@@ -44,10 +47,7 @@ class Names(Leaves):
 
     INSIDE = TYPES
 
-    @staticmethod
-    def leaf_type(key: bytes) -> Kind:
-        """The type of the leaf under a valid key."""
-        return leaf_type(key, TYPES)
+    leaf_type = staticmethod(leaf_type)  # type: ignore[assignment]  # one call less for each key
 
     @staticmethod
     @lru_cache(CHECKED)
@@ -76,13 +76,21 @@ class Names(Leaves):
                 leaf.check_stamp(stamps[at])
                 normal.append(leaf.check_payload(payloads[at]))
                 continue
+            if not at and _are_writes_of(section, keys, payloads):
+                end = len(keys)
             while (
                 end < len(keys) and keys[end].startswith(section) and payloads[end] is not REMOVED
             ):
                 end += 1
-            leaves = [key[len(section) :] for key in keys[at:end]]
+            leaves = [*map(itemgetter(slice(len(section), None)), keys[at:end])]
             normal += kind.checked(leaves, stamps[at:end], payloads[at:end])
         return normal
+
+
+def _are_writes_of(section: bytes, keys: Sequence[bytes], payloads: Sequence[Payload]) -> bool:
+    """Whether all keys are of one value, and none is removed: much data mostly is so."""
+    is_one = min(keys).startswith(section) and max(keys).startswith(section)
+    return is_one and not any(map(is_, payloads, repeat(REMOVED)))
 
 
 @lru_cache(PARSED)
@@ -123,11 +131,12 @@ def decode_message(data: bytes, baseline: Baseline) -> Fragment:
     return (_decoded if len(data) <= DECODED_BYTES else decode_fragment)(data, baseline)
 
 
-CONTEXT, LEAF, SLOT, FLOOR, BASELINE, BATCH = b"c", b"k", b"s", b"f", b"b", b"t"
+CONTEXT, LEAF, SLOT, FLOOR, BASELINE, BATCH, RANGE = b"c", b"k", b"s", b"f", b"b", b"t", b"r"
 """The first bytes of the keys of records."""
 
 ONE = b"\x04"
-"""The first byte of the record of a leaf with one write. That of all others is a fragment."""
+"""The first byte of the record of a leaf with one write, and no extra context but that of its
+`RANGE`. That of all others is a fragment."""
 
 Record = tuple[bytes, bytes | None]
 """A durable record: key and value; None deletes."""
@@ -146,6 +155,16 @@ def event_records(events: Iterable[Span], key: bytes | None) -> list[Record]:
         start = _events_of(replica, SLOT)
         records += [(start + at.to_bytes(8, "big"), key) for at in range(low, high + 1)]
     return records
+
+
+def range_record(taken: Fragment) -> bytes:
+    """The record of a range that was taken over: its context, and the counters of its writes by
+    replica. It names no key, which could be erased.
+    """
+    counters: dict[str, list[int]] = {}
+    for ((_, replica, counter, _),) in taken.entries.values():
+        counters.setdefault(replica, []).append(counter)
+    return pack([encode(STORE, Fragment({}, taken.known)), counters])
 
 
 def batch_record(replica: str, first: int) -> bytes:
@@ -191,59 +210,123 @@ class Saved:
         self.batches: list[Span] = []
         self.repaired: dict[bytes, list[Span]] = {}
         """Keys whose records were incomplete, with the events that these lacked."""
+        self.ranges: dict[bytes, CausalContext] = {}
+        """The contexts of the ranges that a comparison took over, by the keys of their records."""
+        self._range_of: dict[Dot, CausalContext] = {}
+        """The same by the dots of their writes."""
+        self.unseen: list[bytes] = []
+        """The keys with writes that the context has not seen: a crash interrupted a comparison."""
         self.is_ahead = False
-        """Whether there are writes that the context has not seen: a crash interrupted a comparison.
-        """
+        """Whether there are such keys, when the context is repaired."""
+        self.removed: list[bytes] = []
+        """The keys that may have removals among their writes, or no write."""
+        self._replicas: dict[str, str] = {}
+        """So that each name is kept once."""
+        self._contexts: dict[tuple[object, ...], CausalContext] = {}
+        """Likewise extra contexts."""
+
+    def add_range(self, name: bytes, record: bytes) -> None:
+        """Add an untrusted `range_record`, before its leaves."""
+        match unpack(record):
+            case [bytes(seen), dict(counters)]:
+                known = self.ranges[name] = RangeContext(decode_fragment(seen).known)
+                for replica, numbers in counters.items():
+                    dots = zip(repeat(replica), require_ints(numbers))
+                    self._range_of.update(dict.fromkeys(dots, known))
+            case _:
+                raise CrdtError("malformed record of a range")
+
+    def add_leaves(self, keys: list[bytes], records: list[bytes]) -> None:
+        """Add the leaves in untrusted records."""
+        is_brief = [*map(ONE.__eq__, map(itemgetter(slice(1)), records))]
+        if not all(is_brief):
+            self._add_others(dict(compress(zip(keys, records, strict=True), map(not_, is_brief))))
+            keys, records = [*compress(keys, is_brief)], [*compress(records, is_brief)]
+        both = unpack_all(records, 2)  # `ONE` reads as a number
+        if both[::2].count(ONE[0]) != len(keys):
+            raise CrdtError("malformed record of a write")
+        self._add_writes(keys, both[1::2])
+        for key in keys if self._range_of else ():
+            if known := self._range_of.get(self.entries[key][0][1:3]):
+                self.extra[key] = known
+
+    def _add_others(self, records: Mapping[bytes, bytes]) -> None:
+        plain = {key: data for key, data in records.items() if data[:1] == bytes([FORMAT])}
+        writes: dict[bytes, Any] = {}
+        for key, body in zip(plain, unpack_all([*plain.values()], 2)[1::2], strict=True):
+            if found := _write_ahead(key, body):
+                writes[key], shared = found
+                if shared not in self._contexts:
+                    self._contexts[shared] = decode_fragment(plain[key]).marks[key].beyond
+                self.extra[key] = self._contexts[shared]
+        self._add_writes([*writes], [*writes.values()])
+        for data in (data for key, data in records.items() if key not in writes):
+            for key, entry, mark in decode_fragment(data).leaves():
+                self.entries[key], self.extra[key] = entry, mark.beyond
+                self.removed.append(key)
+                if not is_seen(entry, self.context):
+                    self.unseen.append(key)
+
+    def _add_writes(self, keys: list[bytes], writes: list[Any]) -> None:
+        """Add leaves that have one write each. They are checked column by column, in C."""
+        if not keys:
+            return
+        if {*map(type, writes)} != {list} or {*map(len, writes)} != {4}:
+            raise CrdtError("malformed record of a write")
+        stamps, names, counters, payloads = zip(*writes, strict=True)
+        if {*map(type, stamps), *map(type, counters)} != {int} or {*map(type, names)} != {str}:
+            raise CrdtError("malformed record of a write")
+        checked = Names.checked(keys, stamps, payloads)
+        kept = map(self._replicas.setdefault, names, names)
+        entries = zip(zip(stamps, kept, counters, checked, strict=True))
+        self.entries.update(zip(keys, entries, strict=True))
+        self.removed += compress(keys, map(is_, payloads, repeat(REMOVED)))
+        seen = {name: self.context.seen(name) for name in dict.fromkeys(names)}
+        later = compress(keys, map(gt, counters, map(seen.__getitem__, names)))
+        self.unseen += [key for key in later if not is_seen(self.entries[key], self.context)]
 
 
-def read_records(records: Mapping[bytes, bytes], read: Callable[[bytes], Fragment]) -> Saved:
-    """The state in these records; `CrdtError` when they are malformed. `read` decodes what stands
-    on a baseline.
+def read_records(
+    records: Mapping[bytes, bytes], prefix: bytes, read: Callable[[bytes], Fragment]
+) -> Saved:
+    """The state in the records whose keys have this prefix; `CrdtError` when they are malformed.
+    `read` decodes what stands on a baseline.
 
     An event may lack the record of its key: versions until 0.1 wrote that when Ctrl-C had
     interrupted a write. If a live write does not tell the key, the event counts as not seen, so
     that other members send it if they have it. Every key that is known here keeps it in its extra
     context. Otherwise a write that was replaced here could come back.
     """
-    saved, logged = Saved(), CausalContext()
-    entries, extra, log = saved.entries, saved.extra, saved.log
-    ahead_of_all: dict[bytes, bytes] = {}
-    for record, data in records.items():
-        if data[:1] == ONE and record[:1] == LEAF:
-            continue
-        if record == CONTEXT:
-            saved.context.merge(read(data).known)
-        elif record == FLOOR:
-            _, saved.floor, _, _, saved.unclear = read(data)
-            logged.merge(saved.floor)  # the events of the log follow it
-        elif record.startswith(LEAF):
-            ahead_of_all[record] = data
-        elif record.startswith(SLOT):
-            replica, counter = _parse_event(record)
-            if LEAF + data not in records:  # else it is checked there
-                Names.check_key(data)
-            log.setdefault(replica, {})[counter] = data
-            logged.add((replica, counter))
-        elif record.startswith(BATCH):
-            replica, first = _parse_event(record)
-            last = min(int.from_bytes(data, "big"), first + EVENTS_MAX)
-            saved.batches.append((replica, first, last))
-    single = (
-        (record[len(LEAF) :], data[len(ONE) :])
-        for record, data in records.items()
-        if data[:1] == ONE and record[:1] == LEAF
-    )
-    replicas: dict[str, str] = {}
-    while some := dict(islice(single, DECODED_TOGETHER)):
-        entries.update(_single_writes(some, replicas))
-    others, contexts = iter(ahead_of_all.items()), dict[tuple[object, ...], CausalContext]()
-    while some := dict(islice(others, DECODED_TOGETHER)):
-        writes, left = _writes_ahead(some, extra, contexts)
-        entries.update(_checked(writes, replicas))
-        for data in left:
-            for key, entry, mark in decode_fragment(data).leaves():
-                entries[key], extra[key] = entry, mark.beyond
-    ahead = _unseen(entries, saved.context)
+    saved, logged, names = Saved(), CausalContext(), sorted(records)
+    entries, extra, log, cut = saved.entries, saved.extra, saved.log, len(prefix)
+
+    def of(kind: bytes) -> list[bytes]:
+        after = prefix + bytes([kind[0] + 1])
+        return names[bisect_left(names, prefix + kind) : bisect_left(names, after)]
+
+    if prefix + CONTEXT in records:
+        saved.context.merge(read(records[prefix + CONTEXT]).known)
+    if prefix + FLOOR in records:
+        _, saved.floor, _, _, saved.unclear = read(records[prefix + FLOOR])
+        logged.merge(saved.floor)  # the events of the log follow it
+    for name in of(SLOT):
+        (replica, counter), key = _parse_event(name[cut:]), records[name]
+        if prefix + LEAF + key not in records:  # else it is checked there
+            Names.check_key(key)
+        log.setdefault(replica, {})[counter] = key
+        logged.add((replica, counter))
+    for name in of(BATCH):
+        replica, first = _parse_event(name[cut:])
+        last = min(int.from_bytes(records[name], "big"), first + EVENTS_MAX)
+        saved.batches.append((replica, first, last))
+    for name in of(RANGE):
+        saved.add_range(name[cut:], records[name])
+    leaves = of(LEAF)
+    for at in range(0, len(leaves), DECODED_TOGETHER):
+        some = leaves[at : at + DECODED_TOGETHER]
+        keys = [*map(itemgetter(slice(cut + len(LEAF), None)), some)]
+        saved.add_leaves(keys, [*map(records.__getitem__, some)])
+    ahead = saved.unseen
     if not all(is_seen(entries[key], saved.context, extra.get(key, NOTHING)) for key in ahead):
         raise CrdtError(f"malformed records: a write that was never seen. {REMEDY}")
     if not logged.covers(saved.context):
@@ -254,7 +337,7 @@ def read_records(records: Mapping[bytes, bytes], read: Callable[[bytes], Fragmen
                     saved.repaired.setdefault(key, []).append((replica, counter, counter))
         lost = CausalContext(saved.context.beyond(logged))
         saved.context = saved.context.common(logged)
-        ahead = _unseen(entries, saved.context)
+        ahead = [key for key, entry in entries.items() if not is_seen(entry, saved.context)]
         for key in {key: None for events in log.values() for key in events.values()}:
             extra[key] = union(extra.get(key, NOTHING), lost)
             saved.repaired.setdefault(key, [])
@@ -263,69 +346,16 @@ def read_records(records: Mapping[bytes, bytes], read: Callable[[bytes], Fragmen
     return saved
 
 
-def _single_writes(records: Mapping[bytes, bytes], replicas: dict[str, str]) -> dict[bytes, Entry]:
-    """The entries of the leaves that have one write each, checked all at once. Each name in
-    `replicas` is kept once.
+def _write_ahead(key: bytes, body: Any) -> tuple[list[Any], tuple[object, ...]] | None:
+    """The write of a leaf that has one and a context of its own, and what that context is made of;
+    None for other leaves. Newcomers of release 0.2.0 saved all leaves so.
     """
-    return _checked(dict(zip(records, unpack_all(records.values()), strict=True)), replicas)
-
-
-def _writes_ahead(
-    records: Mapping[bytes, bytes],
-    extra: dict[bytes, CausalContext],
-    contexts: dict[tuple[object, ...], CausalContext],
-) -> tuple[dict[bytes, Any], list[bytes]]:
-    """The writes of leaves that have one each and a context of their own, as a newcomer saves them
-    while it still compares all keys; and the records of all others. Leaves with equal contexts get
-    the same one.
-    """
-    writes: dict[bytes, Any] = {}
-    left = [data for data in records.values() if data[:1] != bytes([FORMAT])]
-    plain = [(record, data) for record, data in records.items() if data[:1] == bytes([FORMAT])]
-    bodies = unpack_all([data[1:] for _, data in plain])
-    for (record, data), body in zip(plain, bodies, strict=True):
-        key = record[len(LEAF) :]
-        match body:
-            case [0, [*names], False, seen, [int(at), counter, 0], _, [stamp], held, [mark]] if (
-                seen == [at, counter, 0] and 0 <= at < len(names)
-            ):
-                match mark:
-                    case [bytes(own), [], [*spans]] if own == key:
-                        shared = (*names, *spans)
-                        if shared not in contexts:
-                            contexts[shared] = decode_fragment(data).marks[key].beyond
-                        extra[key] = contexts[shared]
-                        writes[key] = [stamp, names[at], counter, unpack_payloads(held, 1)[0]]
-                        continue
-        left.append(data)
-    return writes, left
-
-
-def _checked(found: Mapping[bytes, Any], replicas: dict[str, str]) -> dict[bytes, Entry]:
-    """The entries of leaves that have one write each, checked all at once."""
-    records, writes = list(found), list(found.values())
-    if {*map(type, writes)} - {list} or {*map(len, writes)} - {4}:
-        raise CrdtError("malformed record of a write")
-    stamps, names, counters, payloads = ([write[at] for write in writes] for at in range(4))
-    if {*map(type, stamps), *map(type, counters)} - {int} or {*map(type, names)} - {str}:
-        raise CrdtError("malformed record of a write")
-    checked = Names.checked(records, stamps, payloads)
-    return {
-        key: ((stamp, replicas.setdefault(name, name), counter, payload),)
-        for key, stamp, name, counter, payload in zip(
-            records, stamps, names, counters, checked, strict=True
-        )
-    }
-
-
-def _unseen(entries: Mapping[bytes, Entry], context: CausalContext) -> list[bytes]:
-    """The keys with writes that are not in the context."""
-    seen: dict[str, int] = {}
-    for entry in entries.values():
-        if entry and entry[0][1] not in seen:
-            seen[entry[0][1]] = context.seen(entry[0][1])
-    return [
-        key
-        for key, entry in entries.items()
-        if (len(entry) != 1 or entry[0][2] > seen[entry[0][1]]) and not is_seen(entry, context)
-    ]
+    match body:
+        case [0, [*names], False, seen, [int(at), counter, 0], _, [stamp], held, [mark]] if (
+            seen == [at, counter, 0] and 0 <= at < len(names)
+        ):
+            match mark:
+                case [bytes(own), [], [*spans]] if own == key:
+                    write = [stamp, names[at], counter, unpack_payloads(held, 1)[0]]
+                    return write, (*names, *spans)
+    return None

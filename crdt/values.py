@@ -74,8 +74,6 @@ ENDING = frozenset((Timed, Ended))
 SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 """The types whose values are immutable and already normalised."""
 
-TEXTS = frozenset((str, bytes))
-
 SMALL_TEXT = MAX_VALUE_BYTES // 4
 """A text with fewer characters is within `MAX_VALUE_BYTES`: UTF-8 takes at most 4 bytes for one."""
 
@@ -244,9 +242,9 @@ def unpack(data: bytes, *, tuples: bool = False) -> Value:
         raise CrdtError(f"malformed bytes: {type(error).__name__}") from None
 
 
-def unpack_all(items: Collection[bytes]) -> list[Value]:
-    """The plain data of many untrusted bytes, each one value, in a quarter of the time."""
-    many = b"\xdd" + len(items).to_bytes(4, "big") + b"".join(items)  # one array of all
+def unpack_all(items: Collection[bytes], each: int) -> list[Value]:
+    """The plain data of many untrusted bytes, `each` values in each, in a quarter of the time."""
+    many = b"\xdd" + (each * len(items)).to_bytes(4, "big") + b"".join(items)  # one array of all
     values: list[Value] = unpack(many)
     return values
 

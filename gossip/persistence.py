@@ -28,7 +28,9 @@ class Persistence:
 
     def __init__(self, recovered: Mapping[bytes, bytes] | None) -> None:
         self._durable = recovered is not None
-        self._recovered: Mapping[bytes, bytes] = recovered or {}
+        self._all: Mapping[bytes, bytes] = recovered or {}
+        self._recovered = {key: value for key, value in self._all.items() if key[:1] != _DATA}
+        """The same without those of the data."""
         cut = len(_REPLICA)
         self._replicas = {
             key[cut:].decode(errors="replace"): name.decode(errors="replace")
@@ -170,14 +172,8 @@ class Persistence:
 
     def load_into(self, store: Store) -> None:
         """Give the store its data back. Its records are not kept: they may be a million."""
-        data, rest, cut = dict[bytes, bytes](), dict[bytes, bytes](), len(_DATA)
-        for key, value in self._recovered.items():
-            if key.startswith(_DATA):
-                data[key[cut:]] = value
-            else:
-                rest[key] = value
-        self._recovered = rest
-        store.load(data)
+        records, self._all = self._all, {}
+        store.load(records, _DATA)
 
     @property
     def durable(self) -> bool:
@@ -223,4 +219,4 @@ class Persistence:
             store.discard_records()
             return ()
         pending, self.pending = self.pending, []
-        return (*pending, *((_DATA + key, value) for key, value in store.take_records()))
+        return (*pending, *store.take_records(_DATA))

@@ -36,6 +36,10 @@ from .window import WINDOW_MAX
 ANSWER_KEYS = 2048
 """The most leaves that are sent in one answer: some milliseconds of encoding."""
 
+BULK_KEYS = 512
+"""The least leaves that a member lacks in a range for which a section is larger than a datagram.
+Each section costs both sides as much as fifty leaves."""
+
 SECTION_BYTES = 100
 """Room in a datagram for what a section has beside its fragment: a key, mostly."""
 
@@ -161,12 +165,16 @@ class Differences:
                 sections.append(section._replace(high=b"" if stop == high else stop))
                 room -= SECTION_BYTES + len(nothing)
             after = [*keys[1:], stop]
-            for part, fragment in store.fragments(dict.fromkeys(keys, ()), size, compared=True):
+            # Where a member lacks much, a range goes as a whole, in chunks at the member's pace.
+            whole = max(size, room) if len(keys) >= BULK_KEYS else size
+            for part, fragment in store.fragments(dict.fromkeys(keys, ()), whole, compared=True):
                 end, after = after[len(part) - 1], after[len(part) :]
                 shown = b"" if end == high else end
                 sections.append(section._replace(high=shown, fragment=fragment))
                 section = section._replace(low=end)
                 room -= SECTION_BYTES + len(fragment)
+                if whole > size and room < whole // 2:
+                    room = 0  # the rest would overtake it
                 if room <= 0:
                     break
             if room <= 0 or stop != high:

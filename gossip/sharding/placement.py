@@ -58,6 +58,8 @@ class Placement:
         self._map = maps.open("shards", self._changed)
         self._version = -1
         self._is_stale = True
+        self._listed: set[str | bytes] = set()
+        """The keys of the map: to ask it for its length would sort all data at once."""
         self.changes = 0
         """How often any of what follows may have changed."""
         self.parts: dict[str, Part] = {}
@@ -78,7 +80,11 @@ class Placement:
         """A member may have other tags."""
         self._is_stale = True
 
-    def _changed(self, _: str | bytes) -> None:
+    def _changed(self, name: str | bytes) -> None:
+        if name in self._map:
+            self._listed.add(name)
+        else:
+            self._listed.discard(name)
         self._is_stale = True
         self._work.add("shards")
 
@@ -92,7 +98,7 @@ class Placement:
     @property
     def is_used(self) -> bool:
         """Whether any member takes part, or did."""
-        return len(self._map) > 0
+        return bool(self._listed)
 
     def refresh(self) -> bool:
         """Take in what has changed; whether something has."""

@@ -344,7 +344,7 @@ class Disk:
         if sealed:
             records = self._keys[0].seal(records)
         gone = [key for key, value in records.items() if value is None]
-        kept = [record for record in records.items() if record[1] is not None]
+        kept = {key: value for key, value in records.items() if value is not None}
         execute = self._database.execute
         try:
             with self.in_use, self._database:  # commits, or rolls back after an error
@@ -355,10 +355,10 @@ class Disk:
                     earlier = execute(f"{disk_sum.EARLIER} ({', '.join('?' * len(keys))})", keys)
                     total -= disk_sum.read(earlier.fetchone()[0], sealed=sealed)
                 fresh = Sum(total, records.get(disk_sum.BOOT) or before.boot, self._sum.place)
-                kept.append((disk_sum.RECORD, fresh.encoded()))
+                kept[disk_sum.RECORD] = fresh.encoded()
                 for keys in portions(gone, self._most_rows):
                     execute(f"{DELETE} ({', '.join('?' * len(keys))})", keys)
-                for some in portions(kept, self._most_rows):
+                for some in portions([*kept.items()], self._most_rows):
                     execute(f"{INSERT} {', '.join(['(?, ?)'] * len(some))}", list(chain(*some)))
             self._check_files()
             pages, free, size = (execute(f"PRAGMA {name}").fetchone()[0] for name in PAGES)
@@ -493,10 +493,10 @@ def read_all(
     """
     if key is None:
         records = dict(database.execute("SELECT key, value FROM records ORDER BY key"))
-        if not all(type(key) is type(value) is bytes for key, value in records.items()):
+        if {*map(type, records), *map(type, records.values())} - {bytes}:
             raise sqlite3.DatabaseError("a record that is not made of bytes")
         saved, in_use = records.pop(disk_sum.RECORD, None), records.pop(IN_USE, None)
-        found = Sum(disk_sum.add_up(records.items()), records.get(disk_sum.BOOT, b""), place)
+        found = Sum(disk_sum.add_up(records), records.get(disk_sum.BOOT, b""), place)
     else:
         about = "SELECT key, value FROM records WHERE key IN (?, ?)"
         known = dict(database.execute(about, (disk_sum.RECORD, IN_USE)))
@@ -533,7 +533,7 @@ def seal_anew(
     """
     execute = database.execute
     rows = key.seal({name: value for name, value in records.items() if name != IN_USE})
-    found = Sum(disk_sum.add_up(rows.items(), sealed=True), b"", place)
+    found = Sum(disk_sum.add_up_sealed([value for value in rows.values() if value]), b"", place)
     about: list[tuple[object, object]] = [(MARK, "with a disk key")]
     about += [(disk_sum.RECORD, found.encoded())]
     about += [(IN_USE, b"")] if IN_USE in records else []

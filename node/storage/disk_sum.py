@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import sqlite3
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from operator import itemgetter
 from typing import NamedTuple, Self
 from zlib import crc32
 
@@ -46,11 +47,12 @@ class TornError(sqlite3.DatabaseError):
     """The records are not of one moment."""
 
 
-def add_up(records: Iterable[tuple[bytes, bytes | None]], *, sealed: bool = False) -> int:
-    """The sum of some records; one without a value is none."""
+def add_up(records: Mapping[bytes, bytes], *, sealed: bool = False) -> int:
+    """The sum of some records."""
+    values = records.values()
     if sealed:
-        return add_up_sealed([value for _, value in records if value is not None])
-    return _sum((key, len(value), value[:LOOKED_AT]) for key, value in records if value is not None)
+        return add_up_sealed([*values])
+    return _sum(records, map(len, values), map(itemgetter(slice(LOOKED_AT)), values))
 
 
 def add_up_sealed(values: Sequence[bytes]) -> int:
@@ -63,13 +65,15 @@ def add_up_sealed(values: Sequence[bytes]) -> int:
 
 def read(earlier: bytes | None, *, sealed: bool) -> int:
     """The sum of what `EARLIER` returned."""
-    parts = _parse(earlier or b"")
-    return add_up_sealed([start for _, _, start in parts]) if sealed else _sum(parts)
+    if not earlier:
+        return 0
+    keys, sizes, starts = zip(*_parse(earlier), strict=True)
+    return add_up_sealed(starts) if sealed else _sum(keys, sizes, starts)
 
 
-def _sum(parts: Iterable[tuple[bytes, int, bytes]]) -> int:
+def _sum(keys: Iterable[bytes], sizes: Iterable[int], starts: Iterable[bytes]) -> int:
     # Squares: the CRCs of equal changes differ by equal bits, which could cancel each other out.
-    return sum(crc32(start, crc32(key, size)) ** 2 for key, size, start in parts) % _ROOM
+    return sum([crc * crc for crc in map(crc32, starts, map(crc32, keys, sizes))]) % _ROOM
 
 
 def _parse(text: bytes) -> Iterable[tuple[bytes, int, bytes]]:

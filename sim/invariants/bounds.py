@@ -131,6 +131,11 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("parcels done", len(chunks._done), MAX_TRANSFERS),
         ("shards", len(peer.shards.copies), SHARDS),
         ("orders of shards", len(peer.shards.placement._orders), SHARDS),
+        (
+            "members that had shards",
+            len(peer.shards.placement._listed),
+            len(peer.store.entries) + events,
+        ),
         ("members with shards", len(peer.shards.placement.parts), members),
         ("members with shards that run", len(peer.shards.placement.running), members),
         ("what members are to hold", len(peer.shards.placement._meant), members),

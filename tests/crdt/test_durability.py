@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from coterie.crdt import CrdtError, LWWMap, ORSet
 from coterie.crdt.codec import encode
 from coterie.crdt.fragment import NOTHING, Fragment, Mark, dots
-from coterie.crdt.store_format import LEAF, STORE, decode_fragment
+from coterie.crdt.store_format import LEAF, RANGE, STORE, decode_fragment
+from coterie.crdt.values import pack
 from tests.crdt.cluster import Cluster, Step, held, leaf_key, make, pull, steps
 from tests.crdt.corruption import mutated
 from tests.crdt.disk import Disk, loaded
@@ -199,20 +200,61 @@ def test_an_event_that_was_lost_with_its_leaf_comes_from_the_others() -> None:
 
 @given(st.lists(st.integers(0, 10**6) | st.text() | st.binary() | st.none(), min_size=2))
 def test_what_a_comparison_brought_so_far_outlasts_a_crash(values) -> None:
-    """It is saved with its own context, in the format of any leaf, and read many at a time."""
     writer, newcomer = make("a"), make("b")
     writer.open("m", LWWMap).update({str(place): value for place, value in enumerate(values)})
     *keys, _ = writer.hashes.range_keys(b"", None)
     newcomer.comparer.begin()
-    for part, data in writer.fragments(dict.fromkeys(keys, ()), 2**20, compared=True):
-        newcomer.comparer.join_range((part[0], part[-1] + b"\0"), decode_fragment(data))
-    records = dict(newcomer.take_records())
     for key in keys:
+        take_over(writer, newcomer, key, key + b"\0")
+        writer.open("other", LWWMap)["key"] = 1  # so that each range has another context
+    newcomer.open("m", LWWMap)["0"] = "written meanwhile"
+    records = dict(newcomer.take_records())
+    of_0_2 = {name: data for name, data in records.items() if not name.startswith(RANGE)}
+    for key in keys:  # that release saved a context with each leaf
         entry, (_, ahead) = newcomer.leaf(key, ())
         whole = Fragment({key: entry}, dots(entry), {key: Mark(beyond=ahead)})
-        assert records[LEAF + key] == encode(STORE, whole)
-    again = make("b")
-    again.load(records)
-    assert (again.entries, again.extra) == (newcomer.entries, newcomer.extra)
-    assert again.comparer.progress is not None
-    again.check()
+        of_0_2[LEAF + key] = encode(STORE, whole)
+    for each in records, of_0_2:
+        again = loaded(each, "b")
+        assert (again.entries, again.extra) == (newcomer.entries, newcomer.extra)
+        assert again.comparer.progress is not None or len(keys) == 1
+        again.check()
+
+
+def take_over(writer, newcomer, low, high):
+    keys = dict.fromkeys(writer.hashes.range_keys(low, high), ())
+    [(_, data)] = writer.fragments(keys, 2**20, compared=True)
+    newcomer.comparer.join_range((low, high), decode_fragment(data))
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_newcomer_saves_each_leaf_once_and_as_its_writer_did(crashes) -> None:
+    writer, newcomer, disk = make("a"), make("b"), {}
+    writer.open("m", LWWMap).update({f"secret-{number}": number for number in range(10)})
+    written = {name: data for name, data in writer.take_records() if name.startswith(LEAF)}
+    middle = [*writer.hashes.range_keys(b"", None)][5]
+    newcomer.comparer.begin()
+    take_over(writer, newcomer, b"", middle)
+    saved = newcomer.take_records()
+    assert [b"secret" in data for name, data in saved if name.startswith(RANGE)] == [False]
+    if crashes:
+        newcomer = loaded(dict(saved), "c")
+        newcomer.comparer.begin()
+        newcomer.comparer.agree([(b"", middle)], writer.context)
+    take_over(writer, newcomer, middle, None)
+    saved += newcomer.take_records()
+    newcomer.prune()
+    assert not newcomer.extra
+    saved += newcomer.take_records()
+    assert sorted(record for record in saved if record[0].startswith(LEAF)) == [*written.items()]
+    disk = {name: data for name, data in dict(saved).items() if data is not None}
+    assert not any(name.startswith(RANGE) for name in disk)
+    assert loaded(disk, "d").digest() == writer.digest()
+
+
+@pytest.mark.parametrize(
+    "record", [b"", b"\x01", pack([b"", {}]), pack([make("a").summary(), {"a": 1}])]
+)
+def test_a_malformed_range_is_refused(record) -> None:
+    with pytest.raises(CrdtError):
+        loaded({RANGE + bytes(8): record}, "b")

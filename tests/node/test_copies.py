@@ -47,7 +47,7 @@ async def test_the_sum_is_that_of_all_records(tmp_path, monkeypatch, most):
     found = await saved(tmp_path, *(list(transaction()) for _ in range(60)))
     records = recovered(tmp_path)
     assert len(records) > 40
-    assert found.total % 2**64 == add_up(records.items())
+    assert found.total % 2**64 == add_up(records)
     assert read_records(tmp_path) == records
 
 

@@ -128,7 +128,7 @@ def never_pulls(patch: Any) -> None:
 
 def does_not_save_data(patch: Any) -> None:
     """The disk keeps membership, but no data."""
-    patch.setattr(Store, "take_records", lambda self: self.discard_records() or [])
+    patch.setattr(Store, "take_records", lambda self, _: self.discard_records() or [])
 
 
 def one_replica_for_all_boots(patch: Any) -> None:
