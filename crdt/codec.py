@@ -31,8 +31,8 @@ begin with another version byte and the baseline's id, and `known` has only what
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, chain, islice, pairwise, repeat
-from operator import itemgetter, lt, sub
+from itertools import accumulate, chain, pairwise, repeat
+from operator import itemgetter, sub
 from typing import Any
 
 import msgpack
@@ -93,7 +93,7 @@ def _columns(
     entries: Mapping[bytes, Entry], indexes: dict[str, int]
 ) -> tuple[list[int], list[Any], list[int], list[Any]]:
     """The writes in order of replica and counter: their dots, keys, stamps and payloads."""
-    keys, writes = list(entries), list(chain.from_iterable(entries.values()))
+    keys, writes = list(entries), [write for entry in entries.values() for write in entry]
     if len(keys) != len(writes):
         keys = [key for key, entry in entries.items() for _ in entry]
     replicas, counters = [write[1] for write in writes], [write[2] for write in writes]
@@ -107,10 +107,10 @@ def _columns(
     return live, pack_keys(keys), pack_stamps(stamps), pack_payloads(payloads)
 
 
-def _in_order(replicas: Sequence[str], counters: Sequence[int]) -> bool:
+def _in_order(replicas: Sequence[str], counters: list[int]) -> bool:
     """Whether these are the dots of one replica in order: the usual case, and cheap to check."""
     one = not replicas or replicas.count(replicas[0]) == len(replicas)
-    return one and all(map(lt, counters, islice(counters, 1, None)))
+    return one and counters == sorted(counters)
 
 
 def _live(replicas: Sequence[str], counters: Sequence[int], indexes: dict[str, int]) -> list[int]:
@@ -325,7 +325,7 @@ def pack_keys(keys: Sequence[bytes]) -> list[Any]:
         if mine != other:
             break
         cut += 1
-    rest = [key[cut:] for key in keys] if cut else keys
+    rest = [*map(bytes.removeprefix, keys, repeat(first[:cut]))] if cut else keys
     return [first[:cut], _pack_lengths(rest), b"".join(rest)]
 
 
