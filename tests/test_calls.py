@@ -20,7 +20,7 @@ from tests.agent.http.served import served
 MOST = {
     "a settled probe and its answer": 285,
     "a write": 36,
-    "a read over HTTP": 465,
+    "a read over HTTP": 435,
     "an entry that a newcomer takes over": 28,
 }
 """The bounds."""

@@ -22,8 +22,9 @@ from coterie.agent.access.certificates import (
     first_byte,
     has_shaken_hands,
 )
-from coterie.agent.server.http1 import Http1, Stream
+from coterie.agent.server.http1 import Http1
 from coterie.agent.server.http2 import Http2
+from coterie.agent.server.sockets import Stream
 
 IDLE_SECONDS = 620.0
 """Seconds after which a connection without a request is closed. Its client has to be the first to

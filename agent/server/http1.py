@@ -10,7 +10,6 @@ from contextlib import suppress
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
-from socket import AF_INET, AF_INET6
 from urllib.parse import unquote
 
 import trio
@@ -25,7 +24,7 @@ from starlette.types import ASGIApp, Message, Scope
 
 from coterie.agent.http.requests.bodies import WHOLE
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.server.auditing import user_of
+from coterie.agent.server.sockets import Stream, ends_of, read, write_last
 
 RECEIVED_MAX = 2**14
 """The most bytes that are read at once, and the most of requests that come before their turn."""
@@ -55,8 +54,6 @@ ASCII = "; in a URL, characters beyond ASCII are percent-encoded"
 ASGI = {"version": "3.0", "spec_version": "2.3"}
 
 REASONS = {status.value: status.phrase.encode("ascii") for status in HTTPStatus}
-
-Stream = trio.SocketStream | trio.SSLStream[trio.SocketStream]
 
 
 class Asked:
@@ -128,7 +125,7 @@ class Http1:
         data = b""
         if self._idles():
             while len(data) < len(PREFACE) and PREFACE.startswith(data):
-                if not (more := await self._read()):
+                if not (more := await read(self._stream, RECEIVED_MAX)):
                     return b""
                 data += more
             if data.startswith(PREFACE):
@@ -136,11 +133,10 @@ class Http1:
             if TYPED_LINE.match(data):
                 data = await self._typed(data)
             self._take(data)
+        ends = ends_of(self._stream)
         while (request := await self._next(len(data))) is not None:
             self._works()
-            scope = scope_of(
-                self._stream, request.method, request.target, request.version, request.headers
-            )
+            scope = scope_of(ends, request.method, request.target, request.version, request.headers)
             scope[WHOLE] = request.is_whole
             self._is_last, self._is_done = not request.keeps, False
             request.headers = []
@@ -159,7 +155,11 @@ class Http1:
 
     async def _typed(self, data: bytes) -> bytes:
         """The first request, of somebody who types it: its lines end as those of a text."""
-        while b"\n\n" not in data and len(data) <= HEAD_MAX and (more := await self._read()):
+        while (
+            b"\n\n" not in data
+            and len(data) <= HEAD_MAX
+            and (more := await read(self._stream, RECEIVED_MAX))
+        ):
             data += more
         head, end, body = data.partition(b"\n\n")
         return (head + end).replace(b"\n", b"\r\n") + body
@@ -247,7 +247,7 @@ class Http1:
             if size > HEAD_MAX:
                 await self._refuse(431, f"the head has more than {HEAD_MAX} bytes")
                 return None
-            if not (data := await self._read()):
+            if not (data := await read(self._stream, RECEIVED_MAX)):
                 return None
             size += len(data)
             self._take(data)
@@ -276,7 +276,7 @@ class Http1:
             if isinstance(self._stream, trio.SocketStream) and not self._is_gone:
                 with suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # it has gone
                     await self._stream.send_eof()
-            while await self._read():
+            while await read(self._stream, RECEIVED_MAX):
                 pass
 
     async def _receive(self) -> Message:
@@ -293,12 +293,9 @@ class Http1:
             if request.waits:
                 request.waits = False
                 await self._write(b"HTTP/1.1 100 Continue\r\n\r\n")
-            if request.is_whole:  # it may ask on meanwhile
-                if self._ahead >= RECEIVED_MAX:
-                    await trio.sleep_forever()
-                if isinstance(self._stream, trio.SocketStream):  # else it takes 2 KiB more
-                    await trio.lowlevel.wait_readable(self._stream.socket)
-            data = await self._read(RECEIVED_MAX if request.is_whole else BODY_PART_MAX)
+            if request.is_whole and self._ahead >= RECEIVED_MAX:  # it has asked on meanwhile
+                await trio.sleep_forever()
+            data = await read(self._stream, RECEIVED_MAX if request.is_whole else BODY_PART_MAX)
             self._ahead += len(data) if request.is_whole else 0
             self._take(data)
             self._is_gone = not data
@@ -319,7 +316,7 @@ class Http1:
         elif self._requests[0].version == "1.1":
             body = b"%x\r\n%b\r\n" % (len(body), body) if body else b""
             body += b"0\r\n\r\n" if is_end else b""
-        await self._write(head + body)
+        await self._write(head + body, is_last=is_end and len(self._requests) == 1)
         self._is_done = is_end and not self._left
 
     def _begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> bytes:
@@ -347,19 +344,13 @@ class Http1:
             raise ValueError("a header of an answer has more than one line")
         return head + b"\r\n\r\n"
 
-    async def _read(self, most: int = RECEIVED_MAX) -> bytes:
-        """What the client has sent; nothing when it has gone."""
-        try:
-            return bytes(await self._stream.receive_some(most))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            return b""
-
-    async def _write(self, data: bytes) -> None:
+    async def _write(self, data: bytes, *, is_last: bool = False) -> None:
+        """`is_last`: nothing is left to answer, so the client is waited for next."""
         if self._is_gone:
             await trio.lowlevel.checkpoint()
             return
         try:
-            await self._stream.send_all(data)
+            await (write_last(self._stream, data) if is_last else self._stream.send_all(data))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self._is_gone = True
         except trio.Cancelled:  # the client would take another answer for the rest of this one
@@ -368,13 +359,12 @@ class Http1:
 
 
 def scope_of(
-    stream: Stream, method: bytes, target: bytes, version: str, headers: list[tuple[bytes, bytes]]
+    ends: Scope, method: bytes, target: bytes, version: str, headers: list[tuple[bytes, bytes]]
 ) -> Scope:
-    """A request as an ASGI application takes it."""
-    plain = stream if isinstance(stream, trio.SocketStream) else stream.transport_stream
-    has_place = plain.socket.family in (AF_INET, AF_INET6)
+    """A request as an ASGI application takes it, on a connection with these `ends_of`."""
     path, _, query = target.partition(b"?")
     return {
+        **ends,
         "type": "http",
         "asgi": ASGI,
         "http_version": version,
@@ -384,20 +374,7 @@ def scope_of(
         "query_string": query,
         "root_path": "",
         "headers": headers,
-        "scheme": "http" if plain is stream else "https",
-        "client": _client(plain.socket) if has_place else None,
-        "server": plain.socket.getsockname()[:2] if has_place else None,
-        "state": user_of(plain),
     }
-
-
-def _client(connected: trio.socket.SocketType) -> tuple[str, int] | None:
-    """The address of the client; None when it has gone, like a balancer that only connects."""
-    try:
-        host, port = connected.getpeername()[:2]
-    except OSError:
-        return None
-    return host, port
 
 
 @lru_cache(maxsize=2)

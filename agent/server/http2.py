@@ -27,7 +27,8 @@ from hyperframe.frame import Frame, GoAwayFrame
 from starlette.types import ASGIApp, Message
 
 from coterie.agent.http.requests.bodies import GONE, WHOLE
-from coterie.agent.server.http1 import RECEIVED_MAX, Stream, date, scope_of
+from coterie.agent.server.http1 import RECEIVED_MAX, date, scope_of
+from coterie.agent.server.sockets import Stream, ends_of, read, write_last
 
 REQUESTS_MAX = 1000
 """Requests at a time on one connection. A gRPC client has one for all its watches, and further
@@ -75,14 +76,15 @@ class Http2:
         self,
         app: ASGIApp,
         stream: Stream,
-        read: bytes,
+        received: bytes,
         idles: Callable[[], bool],
         works: Callable[[], None],
     ) -> None:
-        """`read` was received already; `idles` and `works` are called as by `Http1`."""
+        """`received` was read already; `idles` and `works` are called as by `Http1`."""
         self._app = app
         self._stream = stream
-        self._received = read
+        self._ends = ends_of(stream)
+        self._received = received
         self._idles = idles
         self._works = works
         self._requests: dict[int, Request] = {}
@@ -141,21 +143,21 @@ class Http2:
                 data, self._unsent = b"".join(self._unsent), []
                 # Where that fails, the task that reads notices it too, and tells all requests.
                 with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                    await self._stream.send_all(data)
+                    await write_last(self._stream, data)
                 sent.set()
 
     async def _read(self, nursery: trio.Nursery) -> None:
         """Take what the client sends, until it has gone."""
         data, events, taken = self._received, list[Event](), 0
         # After a mistake of the client, h2 has ready what tells it.
-        with suppress(trio.BrokenResourceError, trio.ClosedResourceError, ProtocolError):
+        with suppress(ProtocolError):
             while not any(isinstance(event, ConnectionTerminated) for event in events):
                 # What h2 replies by itself, as to pings, would pile up for a client that never
                 # reads. Others may write much before they read, so this does not wait each time.
                 if taken > WINDOW:
                     taken = 0
                     await self.flush()
-                data = data or bytes(await self._stream.receive_some(RECEIVED_MAX))
+                data = data or await read(self._stream, RECEIVED_MAX)
                 if not data:
                     break
                 taken += len(data)
@@ -205,7 +207,7 @@ class Http2:
             name == b"expect" and value.lower() == b"100-continue" for name, value in others
         )
         try:
-            scope = scope_of(self._stream, method, target, "2", others)
+            scope = scope_of(self._ends, method, target, "2", others)
             scope["extensions"] = {"http.response.trailers": {}}
             scope[WHOLE], scope[GONE] = request.is_whole, request.when_gone
             await self._app(scope, request.receive, request.send)

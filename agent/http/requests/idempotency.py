@@ -198,7 +198,7 @@ def tagged(request: Request, response: Response) -> Response:
     known = request.headers.get("if-none-match")
     if known is not None and _has(known.replace("W/", ""), tag):
         return Response(status_code=304, headers={"ETag": tag})
-    response.headers["ETag"] = tag
+    response.raw_headers.append((b"etag", tag.encode()))
     return response
 
 

@@ -74,10 +74,13 @@ class Routing:
         method, path = scope["method"], scope["path"]
         allowed: set[str] = set()
         for pattern, routes in self._candidates(path):
-            if pattern.match(path):
-                route = routes.get(method) or next(iter(routes.values()))
-                _, more = route.matches(scope)
-                scope.update(more, route=route)  # also with a wrong method: they are counted by it
+            if found := pattern.match(path):
+                # Also with a wrong method: they are counted by it.
+                route = scope["route"] = routes.get(method) or next(iter(routes.values()))
+                scope["path_params"] = {
+                    name: route.param_convertors[name].convert(text)
+                    for name, text in found.groupdict().items()
+                }
                 if method in routes:
                     if scope["query_string"]:
                         check_parameters(route, scope["query_string"])
