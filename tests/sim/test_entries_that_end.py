@@ -118,8 +118,8 @@ def some_end(patch):
 @pytest.mark.parametrize(
     "seed",
     [
-        *range(30_000, 30_002),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(30_002, 30_008)),
+        30_000,
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(30_001, 30_008)),
     ],
 )
 def test_every_invariant_holds_in_random_plans(monkeypatch, seed):

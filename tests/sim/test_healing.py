@@ -24,7 +24,7 @@ def test_the_bound_is_what_the_page_says() -> None:
 @pytest.mark.parametrize(
     ("seconds", "members", "apart"),
     [
-        (10.0, 20, 10),
+        pytest.param(10.0, 20, 10, marks=pytest.mark.long),
         (60.0, 20, 3),
         pytest.param(600.0, 10, 5, marks=pytest.mark.long),
         pytest.param(3600.0, 4, 1, marks=pytest.mark.long),

@@ -35,7 +35,7 @@ QUICK = {
 """Mutants that one of the first seeds catches, with that seed; `make mutants` tries all of them."""
 
 
-@pytest.mark.parametrize("mutant", few([m for m in MUTANTS if repr(m) in QUICK], 5), ids=repr)
+@pytest.mark.parametrize("mutant", few([m for m in MUTANTS if repr(m) in QUICK], 2), ids=repr)
 def test_a_mutant_is_caught(mutant: Mutant) -> None:
     """By the seed above. Where plans are drawn in another way since, by one of the next."""
     assert mutant.caught(seeds=5, first=QUICK[repr(mutant)]) is not None

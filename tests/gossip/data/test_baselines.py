@@ -21,7 +21,7 @@ def restart_and_write(sim, name, *, lose_disk=False):
     sim.run(0.5)
 
 
-@pytest.mark.parametrize("lose_disk", [False, True])
+@pytest.mark.parametrize("lose_disk", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_a_context_is_as_short_after_many_boots_as_before(lose_disk):
     sim = Simulation(nodes=5, seed=3)
     sim.run(10.0)

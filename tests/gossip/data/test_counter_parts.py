@@ -11,7 +11,7 @@ PARTS = 32
 and those of boots that ended since the last look."""
 
 
-@pytest.mark.parametrize("lose_disk", [False, True])
+@pytest.mark.parametrize("lose_disk", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_counter_has_few_parts_after_many_boots(lose_disk):
     sim = Simulation(nodes=4, seed=11)
     sim.run(10.0)

@@ -9,7 +9,6 @@ from tests.gossip.sharding.adversary import play
     ("seed", "copies", "seconds"),
     [
         (1, 2, 20),
-        (6, 2, 20),
         *(pytest.param(n, 2 + n % 2, 60, marks=pytest.mark.long) for n in range(40)),
     ],
 )

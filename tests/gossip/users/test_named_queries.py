@@ -31,7 +31,7 @@ def test_a_member_can_ask_itself():
     assert answers(talk, "n0") == {"n0": "n0"}
 
 
-@pytest.mark.parametrize("loss", [0, 0.2])
+@pytest.mark.parametrize("loss", [pytest.param(0, marks=pytest.mark.long), 0.2])
 def test_large_questions_and_answers_arrive_once(loss):
     talk, peers = cluster(4)
     talk.loss, talk.duplicate, talk.jitter = loss, loss, 0.001

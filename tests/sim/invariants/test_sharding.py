@@ -118,7 +118,7 @@ def played(occasion: Occasion) -> set[str]:
     return {violation.invariant for violation in sim.violations()}
 
 
-@pytest.mark.parametrize(("breaks", "occasion", "invariant"), few(CASES, len(CASES) - 1))
+@pytest.mark.parametrize(("breaks", "occasion", "invariant"), few(CASES))
 def test_a_broken_rule_is_noticed(
     breaks: Callable[[Any], None],
     occasion: Occasion,
