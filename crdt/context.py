@@ -19,6 +19,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import filterfalse
 from types import MappingProxyType
 
 from .errors import OutOfRange
@@ -169,7 +170,8 @@ class CausalContext:
                 return False
         baseline = other._baseline
         if baseline is not self._baseline and not all(
-            self.holds(replica, 1, seen) for replica, seen in baseline.vector.items()
+            self.holds(replica, 1, seen)
+            for replica, seen in _differing(baseline.vector, self._baseline.vector)
         ):
             return False
         return not early or all(
@@ -303,12 +305,12 @@ class CausalContext:
         """Stand on this baseline from now on; False, and nothing changes, when the set lacks some
         of its events.
         """
-        known = baseline.vector
-        if not all(self.seen(replica) >= seen for replica, seen in known.items()):
+        known, before = baseline.vector, self._baseline.vector
+        if not all(self.seen(replica) >= seen for replica, seen in _differing(known, before)):
             return False
         self._vector = {
             replica: seen
-            for replica in {**self._baseline.vector, **self._vector}
+            for replica in dict(_differing(before, known)) | self._vector
             if (seen := self.seen(replica)) > known.get(replica, 0)
         }
         self._baseline = baseline
@@ -349,13 +351,19 @@ class CausalContext:
     def _replicas(self, baseline: Baseline) -> list[str]:
         """The replicas of which this set may have more than `baseline`, in order."""
         if self._baseline is not baseline:
-            return sorted({**self._baseline.vector, **self._vector, **self._early})
+            other = dict(_differing(self._baseline.vector, baseline.vector))
+            return sorted({**other, **self._vector, **self._early})
         return sorted({**self._vector, **self._early} if self._early else self._vector)
 
     def _ranges(self, replica: str) -> list[tuple[int, int]]:
         early = self._early.get(replica, [])
         seen = self.seen(replica)
         return [(1, seen), *early] if seen else early
+
+
+def _differing(vector: Mapping[str, int], other: Mapping[str, int]) -> Iterator[tuple[str, int]]:
+    """What a vector has otherwise than another. Baselines are long, and differ little."""
+    return filterfalse(other.items().__contains__, vector.items())
 
 
 def _insert(ranges: list[tuple[int, int]], low: int, high: int) -> bool:

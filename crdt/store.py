@@ -63,17 +63,19 @@ from .store_format import (
     FLOOR,
     INTERNAL,
     LEAF,
+    MARK,
     ONE,
     RANGE,
     STORE,
     Names,
     Record,
+    baseline_records,
     batch_record,
-    decode_fragment,
     decode_message,
     event_records,
     parse_key,
     range_record,
+    read_baseline,
     read_records,
 )
 from .values import REMOVED, Ended
@@ -834,8 +836,7 @@ class Store(Kernel):
         baseline = self.context.baseline
         if self._saved_baseline is not baseline:
             self._saved_baseline = baseline
-            common = CausalContext(baseline=baseline)
-            records.append((BASELINE, encode(STORE, Fragment({}, common))))
+            records += baseline_records(baseline)
             self._floor_changed = True  # the record of before may stand on another baseline
         if self._floor_changed:
             based = self._floor.baseline is baseline
@@ -904,7 +905,9 @@ class Store(Kernel):
         `CrdtError`, and nothing changes, when they are malformed.
         """
         if prefix + BASELINE in records:
-            self._saved_baseline = decode_fragment(records[prefix + BASELINE]).known.as_baseline()
+            self._saved_baseline = read_baseline(
+                records[prefix + BASELINE], records.get(prefix + MARK, b"")
+            )
             self.learn_baseline(self._saved_baseline)
         saved = read_records(records, prefix, self.read)
         draft = self._draft()

@@ -5,8 +5,9 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
+from hashlib import blake2b
 from itertools import compress, repeat
-from operator import gt, is_, itemgetter, not_
+from operator import add, gt, is_, itemgetter, not_
 from typing import Any
 
 from .batch import EVENTS_MAX
@@ -131,7 +132,8 @@ def decode_message(data: bytes, baseline: Baseline) -> Fragment:
     return (_decoded if len(data) <= DECODED_BYTES else decode_fragment)(data, baseline)
 
 
-CONTEXT, LEAF, SLOT, FLOOR, BASELINE, BATCH, RANGE = b"c", b"k", b"s", b"f", b"b", b"t", b"r"
+CONTEXT, LEAF, SLOT, FLOOR, BATCH, RANGE = b"c", b"k", b"s", b"f", b"t", b"r"
+BASELINE, MARK = b"b", b"m"
 """The first bytes of the keys of records."""
 
 ONE = b"\x04"
@@ -155,6 +157,26 @@ def event_records(events: Iterable[Span], key: bytes | None) -> list[Record]:
         start = _events_of(replica, SLOT)
         records += [(start + at.to_bytes(8, "big"), key) for at in range(low, high + 1)]
     return records
+
+
+def baseline_records(baseline: Baseline) -> list[Record]:
+    """The records of a baseline: its events, and its hash, which takes long to work out."""
+    data, mark = encode(STORE, Fragment({}, CausalContext(baseline=baseline))), baseline.mark
+    return [(BASELINE, data), (MARK, _mark_record(mark.to_bytes(16, "big"), data))]
+
+
+def _mark_record(mark: bytes, baseline: bytes) -> bytes:
+    """The hash of a baseline, with a check: release 0.2.0 replaces the baseline, and not this."""
+    return mark + blake2b(baseline, key=mark, digest_size=16).digest()
+
+
+def read_baseline(data: bytes, marked: bytes) -> Baseline:
+    """The baseline in its `baseline_records`; `CrdtError` when they are malformed."""
+    if marked != _mark_record(marked[:16], data):
+        return decode_fragment(data).known.as_baseline()
+    _, replicas, _, spans, *_ = unpack(data[1:])  # each replica has one span, which begins with 1
+    vector = dict(zip(replicas, map(add, spans[1::3], spans[2::3]), strict=True))
+    return Baseline(vector, int.from_bytes(marked[:16], "big"))
 
 
 def range_record(taken: Fragment) -> bytes:

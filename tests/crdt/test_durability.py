@@ -6,15 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.crdt import CrdtError, LWWMap, ORSet
+from coterie.crdt import CausalContext, CrdtError, LWWMap, ORSet
 from coterie.crdt.codec import encode
 from coterie.crdt.fragment import NOTHING, Fragment, Mark, dots
-from coterie.crdt.store_format import LEAF, RANGE, STORE, decode_fragment
+from coterie.crdt.store_format import LEAF, MARK, RANGE, STORE, decode_fragment
 from coterie.crdt.values import pack
 from tests.crdt.cluster import Cluster, Step, held, leaf_key, make, pull, steps
 from tests.crdt.corruption import mutated
 from tests.crdt.disk import Disk, loaded
 from tests.crdt.messages import message
+from tests.test_calls import Calls
 
 
 @given(st.lists(steps, max_size=60), st.data())
@@ -258,3 +259,33 @@ def test_a_newcomer_saves_each_leaf_once_and_as_its_writer_did(crashes) -> None:
 def test_a_malformed_range_is_refused(record) -> None:
     with pytest.raises(CrdtError):
         loaded({RANGE + bytes(8): record}, "b")
+
+
+def after_boots(number):
+    """The records of a store to which so many replicas have written."""
+    store = make("a")
+    store.open("s", ORSet).add("x")
+    others = CausalContext((f"boot-{at}", 1, 1 + at % 5) for at in range(number))
+    store.comparer.begin()
+    store.comparer.agree([(b"", None)], others)
+    store.stand_on(store.context.as_baseline())
+    store.cut(store.context)
+    return store, {name: data for name, data in store.take_records() if data is not None}
+
+
+def test_a_start_makes_as_many_calls_after_thousands_of_boots_as_after_ten() -> None:
+    counts = []
+    for boots in 10, 10, 5000:  # the first start fills caches
+        store, records = after_boots(boots)
+        with Calls() as calls:
+            again = loaded(records, "b")
+        assert (again.context, again.digest()) == (store.context, store.digest())
+        counts.append(calls.count)
+    assert counts[2] <= counts[1] + 20
+
+
+def test_the_hash_of_a_baseline_that_release_0_2_has_replaced_does_not_count() -> None:
+    (_, earlier), (store, records) = after_boots(20), after_boots(30)
+    for mark in {MARK: earlier[MARK]}, {MARK: b""}, {}:
+        others = {name: data for name, data in records.items() if name != MARK}
+        assert loaded(others | mark, "b").digest() == store.digest()
