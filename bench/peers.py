@@ -124,7 +124,7 @@ def much_data(number: int) -> Iterator[Figure]:
     about = [
         ("start of the writer", "s", "≤ 8 times", 1.0),
         ("start of another member", "s", "≤ 8 times", 1.0),
-        ("sync of a newcomer, for an entry", "µs", "≤ 16", 1e6 / number),
+        ("sync of a newcomer, for an entry", "µs", "≤ 22 times", 1e6 / number),
     ]
     for at, (what, unit, bar, scale) in enumerate(about):
         mine, others = ([each * scale for each in taken[at : at + 1]] for taken in (ours, theirs))

@@ -66,6 +66,14 @@ def test_few_entries_need_no_hashes_of_ranges():
     assert (ours["00050"], "00051" in ours, len(ours)) == ("new", False, 99)
 
 
+def test_a_range_of_which_much_is_lacking_travels_as_one_section():
+    talk, ours, theirs = apart(10)
+    theirs.update({f"new-{number:05}": "x" * 16 for number in range(2000)})
+    kinds = [type(message) for message in meet(talk)]
+    assert kinds.count(Section) <= 4 < 30 <= kinds.count(Piece), "45 sections would fill datagrams"
+    assert ours.value == theirs.value
+
+
 def test_a_newcomer_has_on_disk_what_the_writer_has():
     talk = Conversation()
     writer = talk.peer("n0", recovered={})
