@@ -9,7 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
+from itertools import compress
+from operator import itemgetter
 from typing import Any, NamedTuple
+
+from msgpack import ExtType
 
 from .context import CausalContext, Span
 
@@ -120,6 +124,14 @@ def closing(entry: Entry, mark: Mark) -> list[Span]:
 def dots(entry: Entry) -> CausalContext:
     """The dots of live writes."""
     return CausalContext((replica, counter, counter) for _, replica, counter, _ in entry)
+
+
+def maybe_dead(leaves: Mapping[bytes, Entry]) -> Iterator[bytes]:
+    """The keys whose latest write is no plain value, but a delete or the part of a counter. This
+    finds the few tombstones among many leaves in C.
+    """
+    payloads = map(itemgetter(3), map(itemgetter(0), leaves.values()))
+    return compress(leaves, map((ExtType, tuple).__contains__, map(type, payloads)))
 
 
 def append(spans: list[Span], event: Span) -> None:

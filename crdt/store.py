@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
-from itertools import chain, islice, repeat, takewhile
+from itertools import chain, filterfalse, islice, repeat
 from operator import methodcaller
 from typing import Self, TypeVar
 
@@ -47,6 +47,7 @@ from .fragment import (
     append,
     closing,
     dots,
+    maybe_dead,
     union,
 )
 from .kernel import Change, Kernel
@@ -140,6 +141,9 @@ class Store(Kernel):
         """Their records that the disk lacks; None for one that has to go."""
         self._floor = CausalContext()
         """The events that the log does not have any more."""
+        self.unlogged: dict[bytes, None] = {}
+        """The keys of tombstones and removals that a comparison or a disk has brought: the log may
+        lack their events, so `cut` looks at them by themselves."""
         self._to_delete: list[Span] = []
         """The events whose records on disk have to go."""
         self._floor_changed = False
@@ -435,6 +439,9 @@ class Store(Kernel):
         for replica, first, last in change.batches:
             self.batches.add(replica, first, last)
             self._unsaved_batches[batch_record(replica, first)] = last.to_bytes(8, "big")
+        if change.comparison is not None or change.floor is not None:
+            dead = filterfalse(self.shown, maybe_dead(change.leaves))
+            self.unlogged.update(dict.fromkeys((*dead, *change.removals)))
         if change.comparison is not None:
             self.comparer.progress = change.comparison
         elif self.comparer.here is not None:
@@ -560,7 +567,13 @@ class Store(Kernel):
         baseline = self.context.baseline
         if self._floor.baseline is not baseline and stable.baseline is baseline:
             self._floor.stand_on(baseline)
-        return False
+        if not self.unlogged or self.comparer.progress is not None:
+            return False
+        if not stable.covers(self._floor):
+            return False
+        for _ in range(min(room, len(self.unlogged))):
+            self._tidy(self.unlogged.popitem()[0], stable)
+        return bool(self.unlogged)
 
     @property
     def stable(self) -> CausalContext:
@@ -867,11 +880,11 @@ class Store(Kernel):
         theirs. They may be asked for again, until `comparer.taken` is emptied.
         """
         last = int.from_bytes(next(reversed(self._ranges), RANGE)[len(RANGE) :], "big")
-        for name in [
-            *takewhile(lambda name: self.context.covers(self._ranges[name]), self._ranges)
-        ]:
-            yield name, None
-            del self._ranges[name]
+        if self._floor_changed and self.comparer.progress is None:  # not after each write
+            for name, known in [*self._ranges.items()]:
+                if self.context.covers(known):
+                    yield name, None
+                    del self._ranges[name]
         for number, taken in enumerate(self.comparer.taken, last + 1):
             if taken.entries and not self.context.covers(taken.known):
                 self._ranges[name := RANGE + number.to_bytes(8, "big")] = taken.known

@@ -11,7 +11,7 @@ from operator import add, gt, is_, itemgetter, not_
 from typing import Any
 
 from .batch import EVENTS_MAX
-from .codec import FORMAT, decode, encode, require_ints, unpack_payloads
+from .codec import FORMAT, decode, encode, require, require_ints, unpack_payloads
 from .comparison import RangeContext
 from .context import NO_BASELINE, Baseline, CausalContext, Dot, Span
 from .errors import CrdtError
@@ -378,6 +378,7 @@ def _write_ahead(key: bytes, body: Any) -> tuple[list[Any], tuple[object, ...]] 
         ):
             match mark:
                 case [bytes(own), [], [*spans]] if own == key:
+                    require({*map(type, names), *map(type, spans)} <= {str, int})
                     write = [stamp, names[at], counter, unpack_payloads(held, 1)[0]]
                     return write, (*names, *spans)
     return None

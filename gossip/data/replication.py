@@ -223,7 +223,7 @@ class Replication:
             self._context = store.version, store.context.copy()
         if self._seen.get(name) is not self._context[1]:
             self._note(name, epoch, self._context[1], now)
-        elif store.log:
+        elif store.log or store.unlogged:
             self.stability.look_soon(now)
         if data == mine or NOT_HASHED in (data[SEEN_BYTES:], mine[SEEN_BYTES:]):
             return

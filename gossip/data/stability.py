@@ -70,12 +70,12 @@ class Stability:
 
     def start(self, now: int) -> None:
         """Cut what the last boot left: a program that runs for moments never gets to it before."""
-        if self._store.log:
+        if self._store.log or self._store.unlogged:
             self._timers.set("cut", now, self._cut)
 
     def look_soon(self, now: int) -> None:
         """Cut the log soon: there is news of what others have seen, or a write."""
-        if self._store.log and "cut" not in self._timers:
+        if (self._store.log or self._store.unlogged) and "cut" not in self._timers:
             wait = CUT_EVERY + CUT_EVERY_MEMBER * len(self._membership.others())
             self._timers.set("cut", now + wait, self._cut)
 

@@ -83,7 +83,7 @@ async def is_gone(store: Store, disk: Disk | None, save: Callable[[], None], see
         await trio.sleep(LOOK_AGAIN)
     # By now, all removals are here. But the log has the keys of those that another member lacks.
     logged = CausalContext((name, 1, max(log)) for name, log in store.log.items() if log)
-    while not store.stable.covers(logged):  # noqa: ASYNC110
+    while store.unlogged or not store.stable.covers(logged):  # noqa: ASYNC110
         await trio.sleep(LOOK_AGAIN)
     store.history.clear()
     save()

@@ -261,6 +261,28 @@ def test_a_malformed_range_is_refused(record) -> None:
         loaded({RANGE + bytes(8): record}, "b")
 
 
+def test_a_range_that_nobody_can_complete_keeps_no_other_record() -> None:
+    writer, newcomer = make("a"), make("b")
+    writer.open("m", LWWMap).update({"1": 1, "2": 2})
+    lost, second = make("lost"), [*writer.hashes.range_keys(b"", None)][1]
+    pull(writer, lost)
+    lost.open("z", ORSet).add("only here")
+    newcomer.comparer.begin()
+    take_over(lost, newcomer, b"", second)
+    take_over(writer, newcomer, second, second + b"\0")
+    records = dict(newcomer.take_records())
+    newcomer.comparer.agree([(second + b"\0", None)], writer.context)
+    records.update(newcomer.take_records())
+    assert [data is None for name, data in records.items() if name[:1] == RANGE] == [False, True]
+
+
+def test_a_context_of_a_leaf_that_is_made_of_lists_is_refused() -> None:
+    key, dot = leaf_key("x"), [0, 1, 0]
+    body = [STORE, ["a"], False, dot, dot, [key, [0], b""], [], [], [[key, [], [[], 1, 0]]]]
+    with pytest.raises(CrdtError):
+        loaded({LEAF + key: b"\x02" + pack(body)}, "b")
+
+
 def after_boots(number):
     """The records of a store to which so many replicas have written."""
     store = make("a")

@@ -48,6 +48,31 @@ def test_deleted_entries_leave_nothing_behind():
     assert [peer.counter("c").value for peer in peers] == [2, 2, 2]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_what_is_deleted_before_a_newcomer_compares_leaves_nothing_behind_there(restarts):
+    talk = Conversation()
+    first, *_ = peers = talk.cluster(2)
+    first.map("m").update({"kept": 1, "secret": 2})
+    first.set("s").add("secret")
+    first.counter("secret").increment()
+    talk.until(lambda: talk.agreed() and not any(map(logged, peers)), 60)
+    talk.cut(["n0", "new"], ["n1"])  # so that the deletes are not stable yet
+    del first.map("m")["secret"]
+    first.set("s").remove("secret")
+    first.drop("secret")
+    newcomer = talk.peer("new", join=[first.address], recovered={})
+    talk.until(lambda: newcomer.digest() == first.digest(), 60)
+    talk.run(5)
+    assert sum(b"secret" in key for key in talk.disks["new"]) == 3, "n1 has not heard of them"
+    if restarts:
+        newcomer = talk.peer("new", join=[first.address], recovered=dict(talk.disks["new"]))
+    talk.heal()
+    talk.until(lambda: talk.settled() and talk.agreed(), 60)
+    talk.run(10)
+    assert not [key for key, value in talk.disks["new"].items() if b"secret" in key + value]
+    assert (len(newcomer.store.entries), newcomer.store.removals) == (1, {})
+
+
 def test_a_member_alone_keeps_no_log():
     talk = Conversation()
     peer = talk.peer("n0")
