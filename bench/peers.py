@@ -314,7 +314,7 @@ def simulator(against: str) -> Iterator[Figure]:
         return float(embed.run(SIMULATOR, python=python))
 
     what = "simulator, 100 members, bare"
-    yield earlier(what, "virtual s/s", "≥ 1 times", against, speed, turns=1)
+    yield earlier(what, "virtual s/s", "≥ 1 times", against, speed, turns=5)
 
 
 # Values.

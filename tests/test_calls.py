@@ -20,8 +20,8 @@ from tests.agent.http.served import served
 MOST = {
     "a settled probe and its answer": 285,
     "a write": 36,
-    "a read over HTTP": 435,
-    "an entry that a newcomer takes over": 28,
+    "a read over HTTP": 425,
+    "an entry that a newcomer takes over": 23,
 }
 """The bounds."""
 

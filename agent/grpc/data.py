@@ -108,7 +108,7 @@ class DataCalls(ServiceCalls):
         """Change values as one batch, and answer when as many members hold it as asked for."""
         wanted, seconds = acks(request.acks) if request.acks else None, timeout(request)
         await inner.sort(self.node)
-        with refusals(), self.node.batch():
+        with refusals(), inner.looking(self.node), self.node.batch():
             results = [self._change(change) for change in request.changes]
         if wanted is not None:
             await self.node.sync(acks=wanted, timeout=seconds)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from urllib.parse import quote
 
 import trio
@@ -119,7 +120,10 @@ class Entrance:
 
     def _refusal(self, scope: Scope, site: str | None, path: str) -> Problem | None:
         """Why a request is not answered, whatever it asks for."""
-        headers = Headers(scope=scope)
+        headers = {  # the first of each name; `Headers` raises an error for each that is absent
+            name.decode("latin-1"): value.decode("latin-1")
+            for name, value in reversed(scope["headers"])
+        }
         try:
             if why := sender_refusal(
                 headers, scope["scheme"], site, anywhere=self.tokens is not None
@@ -185,7 +189,7 @@ def _target(scope: Scope) -> tuple[str | None, str]:
     return (site, slash + path or "/") if mark else (None, target)
 
 
-def _from_cookie(headers: Headers, scheme: str) -> str | None:
+def _from_cookie(headers: Mapping[str, str], scheme: str) -> str | None:
     """The token in the cookie, as a header would have it. Browsers add cookies to requests of pages
     of all ports, and those of other ones must not use it.
     """
