@@ -84,10 +84,10 @@ $(VENV)/installed: pyproject.toml requirements.lock
 	@echo "[1/3] making $(VENV) with $$($(PYTHON) --version)"
 	@$(PYTHON) -m venv --clear $(VENV)
 	@echo "[2/3] installing the pinned dependencies (a minute on a slow line)"
-	@$(PIP) --require-hashes -r requirements.lock
+	@$(PIP) --no-compile --require-hashes -r requirements.lock
 	@echo "[3/3] installing coterie from this directory"
 	@$(PIP) --no-build-isolation --no-deps -e .
-	@$(BIN)/python -m compileall -q $(SOURCE)  # as pip does with what it copies
+	@$(BIN)/python -m compileall -qq -j0 $(SOURCE) $(VENV)/lib || true  # as pip would, on all cores
 	@touch $@
 
 release: $(VENV)     ## wheel, sdist and SBOM in dist, checked

@@ -62,6 +62,7 @@ def ask(port, said):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_killed_workers_let_nothing_through(server, port):
     said = []
     until(lambda: ask(port, said), 120)

@@ -79,6 +79,7 @@ def test_sessions_with_fastapi(serve):
         assert bob.get() == {"visits": 2}
 
 
+@pytest.mark.long
 def test_limits_with_slowapi(serve):
     def status(port):
         try:

@@ -123,6 +123,7 @@ def test_peers_are_told_of_the_earlier_release(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_channel_is_measured_beside_another_release(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel_program, "DATAGRAMS", 10)
     monkeypatch.setattr(channel_program, "ENTRIES", 10)

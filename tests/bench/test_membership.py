@@ -272,6 +272,7 @@ def test_every_case_gives_its_figures() -> None:
 
 
 @pytest.mark.usefixtures("few")
+@pytest.mark.long
 def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     parser = argparse.ArgumentParser()
     add(parser.add_subparsers())

@@ -46,6 +46,7 @@ def test_requests_are_counted_for_each_second_of_the_server(small):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_nodes_in_programs_start_and_are_idle(small):
     started, cpu, memory = *peers_clusters.started(2), *peers_clusters.idle()
     assert 0 < started.value < 60
@@ -61,6 +62,7 @@ def test_nodes_in_programs_start_and_are_idle(small):
         pytest.param("kinship", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.long
 def test_a_crash_is_read_from_the_log_of_each_product(product, monkeypatch):
     if product == "kinship":
         pytest.importorskip("kinship")

@@ -38,6 +38,7 @@ def test_a_curve_is_told_by_its_end_and_extremes():
     assert message.points == ((0, 100.0), (1, 100.0), (2, 100.0), (3, 100.0))
 
 
+@pytest.mark.long
 def test_curves_are_drawn_and_the_same_again(tmp_path):
     pytest.importorskip("matplotlib")
     (tmp_path / "again").mkdir()
@@ -115,6 +116,7 @@ def test_rows_are_saved_one_by_one(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_members_run_functions_in_processes_of_their_own(tmp_path):
     with Members(2, tmp_path) as cluster:
         assert cluster.running[0].call(sees) == 2

@@ -73,6 +73,7 @@ def test_an_agent_that_dies_by_itself_is_named(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.parametrize(
     "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
 )
+@pytest.mark.long
 def test_an_interrupted_demo_leaves_nothing_behind(tmp_path: Path, number: int) -> None:
     command = [sys.executable, "-P", "-m", "coterie", "demo"]
     environment = os.environ | {"TMPDIR": str(tmp_path)}

@@ -7,6 +7,8 @@ import socket
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
+import pytest
+
 from coterie import BlockingNode, Config
 from tests.examples.example import EXAMPLES, PATIENCE
 from tests.node.waiting import until
@@ -68,6 +70,7 @@ def assert_each_second_once(times):
     assert steps == {1}, times
 
 
+@pytest.mark.long
 def test_celery_beat_sends_each_task_once_also_when_the_leader_is_killed(example):
     site = example("celery_beat")
     worker = site.start("celery --workdir examples --app celery_beat worker", "--concurrency", "1")

@@ -72,6 +72,7 @@ def web_socket(port, path):
         yield told()
 
 
+@pytest.mark.long
 def test_who_is_online(example, ports):
     site = example("who_is_online")
     first, second = [site.start("uvicorn", "--workers", "1", "--port", f"{port}") for port in ports]
@@ -125,6 +126,7 @@ def test_django_under_gunicorn_with_threads(example, port):
     site.stop(server)
 
 
+@pytest.mark.long
 def test_django_with_its_reloader_and_beside_commands(example, port):
     site = example("django_site")
     server = site.start("python examples/django_site.py", str(port))

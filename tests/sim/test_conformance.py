@@ -163,6 +163,7 @@ async def until(holds: object) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_real_sockets_through_a_relay_of_faults_come_to_the_same_end() -> None:
     faults = Faults(loss=0.05, duplicate=0.05, corrupt=0.02, delay=0.001, jitter=0.002)
     sim = Simulation(nodes=5, seed=5, faults=faults)

@@ -49,6 +49,7 @@ class Agent:
         return {each["member"]: each["status"] for each in found}
 
 
+@pytest.mark.long
 def test_three_services_on_three_agents(tmp_path):
     with ExitStack() as stack:
         servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in "abc"]

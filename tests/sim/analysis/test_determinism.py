@@ -47,6 +47,7 @@ def test_whatever_can_go_wrong_does_in_these_plans(plans: list[Plan]) -> None:
 @pytest.mark.parametrize(
     "leak", [LEAKS[0], *(pytest.param(leak, marks=pytest.mark.long) for leak in LEAKS[1:])]
 )
+@pytest.mark.long
 def test_a_planted_leak_turns_it_red(plans: list[Plan], leak: str) -> None:
     found = differences(plans[:1], leak)
     assert found

@@ -299,6 +299,7 @@ def grown(log: Sequence[Record], period: int, datagrams: int) -> list[Record]:
     ("datagrams", "bytes_max", "drawn_in"),
     [(10_000, 800_000, 20.0), pytest.param(100_000, 6_000_000, 40.0, marks=pytest.mark.long)],
 )
+@pytest.mark.long
 def test_a_long_run_opens(
     shown: tuple[Outcome, str], tmp_path: Path, datagrams: int, bytes_max: int, drawn_in: float
 ) -> None:

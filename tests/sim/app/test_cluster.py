@@ -327,6 +327,7 @@ def test_a_cluster_that_cannot_be_is_refused(given: dict[str, object], words: st
 # The same each time.
 
 
+@pytest.mark.long
 def test_the_seed_decides_and_the_story_comes_to_a_good_end() -> None:
     def outcome(seed: int) -> Outcome[int]:
         return run(story, seed=seed)

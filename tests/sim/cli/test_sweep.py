@@ -62,6 +62,7 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[int]]:
     return fake
 
 
+@pytest.mark.long
 def test_real_seeds_in_real_processes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "rows.jsonl"
     code, text, err = ran(

@@ -102,6 +102,7 @@ def test_a_long_partition_is_told_as_lost_and_not_passed_over() -> None:
     sim.check()
 
 
+@pytest.mark.long
 def test_large_events_arrive_in_bad_weather_and_when_nodes_come_and_go() -> None:
     sim = Simulation(nodes=6, seed=4, faults=ROUGH)
     sim.run(10)

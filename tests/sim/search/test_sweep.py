@@ -112,6 +112,7 @@ def test_batches_are_small_enough_for_all_to_have_some(
     assert {len(part) for part in cut} == sizes
 
 
+@pytest.mark.long
 def test_other_processes_say_the_same() -> None:
     rows = [each for part in here([[79], [219]], 2, go_on=False) for each in part]
     assert {each["seed"]: each["trace_hash"] for each in rows} == {
@@ -119,6 +120,7 @@ def test_other_processes_say_the_same() -> None:
     }
 
 
+@pytest.mark.long
 def test_closing_it_ends_the_workers() -> None:
     source = here([[219], [0] * 1000, [0] * 1000], 2, go_on=False)
     assert seeds(next(source)) == [219]
