@@ -55,7 +55,7 @@ class SentParcel:
     lasts: bool
     """Whether it is kept until it is forgotten."""
     was_wanted: bool = True
-    """Whether more of it was asked for since `urge`."""
+    """Whether more of it was asked for since `urge`, or since the last look at it."""
 
 
 @dataclass(slots=True)
@@ -133,6 +133,21 @@ class Chunks:
         for place in range(min(WINDOW, len(parts))):
             self._send_piece(self._number, kept, place)
         return self._number
+
+    def forget_soon(self, now: int) -> None:
+        """Forget the parcels that do not last, as soon as their receivers have stopped asking: else
+        they take memory until others need their room.
+        """
+        if self._passing and "sent parcels" not in self._timers:
+            self._timers.set("sent parcels", now + TIMES * self._patience, self._forget_unwanted)
+
+    def _forget_unwanted(self, now: int) -> None:
+        for number in [*self._passing]:
+            kept = self._kept[number]
+            if not kept.was_wanted:
+                self.forget(number)
+            kept.was_wanted = False
+        self.forget_soon(now)
 
     def is_wanted(self, number: int) -> bool:
         """Whether more of a parcel was asked for since `urge`."""

@@ -110,6 +110,7 @@ class Differences:
                 pass
             elif isinstance(request, Fetched):
                 self._send(other, self._sections(request))
+                self._outbox.chunks.forget_soon(now)
             elif request.ranges.advance():
                 self._waiting[name] = request  # behind the others
             else:
