@@ -105,7 +105,8 @@ class Chunks:
         self._patience = patience
         self._piece_bytes = piece_bytes
         self._send = send
-        self._number = first
+        self.number = first
+        """That of the latest parcel."""
         self._kept: dict[int, SentParcel] = {}
         self._passing: dict[int, None] = {}
         """Those of them that make room for others."""
@@ -120,19 +121,19 @@ class Chunks:
         parts = [frame[at : at + size] for at in range(0, len(frame), size)]
         if len(parts) > MAX_PIECES:
             return 0  # concurrent values of the largest size, of which the next write leaves one
-        self._number += 1
+        self.number += 1
         kept = SentParcel(destination, parts, TIMES * len(parts), lasts)
-        self._kept[self._number] = kept
+        self._kept[self.number] = kept
         if not lasts:
-            self._passing[self._number] = None
+            self._passing[self.number] = None
             self._passing_bytes += len(frame)
         while len(self._passing) > MAX_TRANSFERS or (
             len(self._passing) > 1 and self._passing_bytes > MAX_KEPT_BYTES
         ):
             self.forget(next(iter(self._passing)))
         for place in range(min(WINDOW, len(parts))):
-            self._send_piece(self._number, kept, place)
-        return self._number
+            self._send_piece(self.number, kept, place)
+        return self.number
 
     def forget_soon(self, now: int) -> None:
         """Forget the parcels that do not last, as soon as their receivers have stopped asking: else

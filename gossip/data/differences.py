@@ -81,10 +81,13 @@ class Differences:
         self._store = store
         self._waiting: dict[str, Hashed | Fetched] = {}
         """By member, its latest request, if that is not answered yet."""
+        self._shipped: dict[str, range] = {}
+        """By member, the numbers of the parcels in the latest answer."""
 
     def forget(self, name: str) -> None:
         """A member is gone, or runs anew."""
         self._waiting.pop(name, None)
+        self._shipped.pop(name, None)
 
     def on_compare(self, compare: Compare, sender: str, now: int) -> None:
         """Tell a member in which ranges its leaves are the same as ours."""
@@ -109,8 +112,7 @@ class Differences:
             if other is None:
                 pass
             elif isinstance(request, Fetched):
-                self._send(other, self._sections(request))
-                self._outbox.chunks.forget_soon(now)
+                self._replace_answer(other, self._sections(request), now)
             elif request.ranges.advance():
                 self._waiting[name] = request  # behind the others
             else:
@@ -119,6 +121,16 @@ class Differences:
                 self._outbox.send_message(other, answer)
         if self._waiting:
             self._timers.set("answer", now + MILLISECOND, self._answer)
+
+    def _replace_answer(self, other: Claim, sections: list[Section], now: int) -> None:
+        """Send an answer. The member has no use for the last one, which may be large."""
+        chunks = self._outbox.chunks
+        for number in self._shipped.get(other.name, ()):
+            chunks.forget(number)
+        before = chunks.number
+        self._send(other, sections)
+        self._shipped[other.name] = range(before + 1, chunks.number + 1)
+        chunks.forget_soon(now)
 
     def _send(self, other: Claim, sections: list[Section]) -> None:
         """Send an answer, in as few datagrams as possible."""

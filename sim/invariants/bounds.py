@@ -136,6 +136,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
             len(peer.shards.placement._listed),
             len(peer.store.entries) + events,
         ),
+        ("answers to comparisons", len(peer._replication.differences._shipped), members),
         ("members with shards", len(peer.shards.placement.parts), members),
         ("members with shards that run", len(peer.shards.placement.running), members),
         ("what members are to hold", len(peer.shards.placement._meant), members),

@@ -72,6 +72,7 @@ def test_a_range_of_which_much_is_lacking_travels_as_one_section():
     kinds = [type(message) for message in meet(talk)]
     assert kinds.count(Section) <= 4 < 30 <= kinds.count(Piece), "45 sections would fill datagrams"
     assert ours.value == theirs.value
+    assert len(talk.peers["n1"]._chunks._kept) == 1, "that of the last answer"
     talk.run(30)
     assert not talk.peers["n1"]._chunks._kept, "its sender does not keep it for ever"
 
