@@ -97,7 +97,7 @@ class Admissions:
         """
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Admissions)
         self._random = shared.random.stream("admission")
         self._outbox = shared.outbox
         self._store = store

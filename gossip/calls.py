@@ -90,7 +90,7 @@ class Calls:
     def __init__(self, shared: Shared) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Calls)
         self._outbox = shared.outbox
         self.handlers: dict[int, Handler] = {}
         """By kind."""

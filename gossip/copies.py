@@ -39,7 +39,7 @@ class Copies:
         """`begin_anew` makes this process another member than the one that it is a copy of."""
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Copies)
         self._interval = shared.timing.probe_interval
         self._reconnect = reconnect
         self._begin_anew = begin_anew

@@ -115,7 +115,7 @@ class Dispatcher:
         """
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Dispatcher)
         self._outbox = shared.outbox
         self._replication = replication
         self._anti_entropy = anti_entropy

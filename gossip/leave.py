@@ -50,7 +50,7 @@ class Leave:
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Leave)
         self._random = shared.random.stream("leave")
         self._outbox = shared.outbox
         self._store = store

@@ -712,7 +712,7 @@ class Peer(NamedValues, Messaging):
     @property
     def takes_rights(self) -> bool:
         """Whether rights of bounded counters that earlier boots had are still to be taken."""
-        return "former rights" in self._timers or "rights" in self._timers
+        return "former rights" in self._timers or self._rights.is_busy
 
     def drop(self, name: str) -> None:
         """Remove everything under a name, and the time at which it ends; `KeyError` when there is

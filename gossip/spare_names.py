@@ -57,7 +57,7 @@ class SpareNames:
     def __init__(self, shared: Shared, name: str, reconnect: Reconnect) -> None:
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(SpareNames)
         self._name = name
         self._reconnect = reconnect
         self._met: dict[tuple[bytes, str], tuple[int, int]] = {}

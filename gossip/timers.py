@@ -1,8 +1,9 @@
-"""One deadline for the driver, out of many inside.
+"""The timers of a peer, multiplexed into one deadline for the driver.
 
-Every timer has a key; setting it again moves it. The host only learns the next moment that matters.
-A timer that is stopped or moved leaves a stale entry in the heap, which is dropped when it comes to
-the top, so nothing ever fires twice and the top is always the next deadline.
+Every timer has a key, and setting a key again moves its timer. Each component sets its timers in a
+scope of its own, so equal keys of different components do not collide. A timer that is stopped or
+moved leaves a stale entry in the heap. That entry is dropped when it reaches the top, so no timer
+fires twice and the top is always the next deadline.
 """
 
 from __future__ import annotations
@@ -11,42 +12,56 @@ from collections.abc import Callable, Hashable, Iterator
 from heapq import heapify, heappop, heappush
 
 Action = Callable[[int], None]
-"""What a timer does when it is due, given the time now."""
+"""The callback of a timer. It receives the current time."""
 
 Timer = tuple[int, int, Hashable, Action]
-"""When it is due, as which one it was set, its key, and what it does."""
+"""The deadline, sequence number, scoped key and callback of a timer."""
 
 
-class Timers:
-    """Actions by the time they are due; equal times fire in the order they were set."""
+class TimerScope:
+    """The timers of one component."""
+
+    def __init__(self, timers: Timers, owner: type) -> None:
+        self._timers = timers
+        self._owner = owner
+
+    def set(self, key: Hashable, at: int, action: Action) -> None:
+        """Schedule `action` for time `at` (ns), replacing any timer with the same `key`."""
+        timers, key = self._timers, (self._owner, key)
+        timers._sequence += 1
+        moved = key in timers._live
+        timers._live[key] = timer = (at, timers._sequence, key, action)
+        heappush(timers._heap, timer)
+        if moved:
+            timers._drop_stale()
+        else:
+            timers.next = timers._heap[0][0]
+
+    def stop(self, key: Hashable) -> None:
+        if self._timers._live.pop((self._owner, key), None) is not None:
+            self._timers._drop_stale()
+
+    def __contains__(self, key: Hashable) -> bool:
+        return (self._owner, key) in self._timers._live
+
+
+class Timers(TimerScope):
+    """All timers, and the scope of their owner. Equal deadlines fire in the order they were set."""
 
     def __init__(self) -> None:
+        super().__init__(self, Timers)
         self._heap: list[Timer] = []
         self._live: dict[Hashable, Timer] = {}
         self._sequence = 0
         self.next: int | None = None
-        """The time of the earliest timer."""
+        """The deadline of the earliest timer."""
 
-    def set(self, key: Hashable, at: int, action: Action) -> None:
-        """Let `action` happen at time `at` (ns), instead of what was set under `key` before."""
-        self._sequence += 1
-        moved = key in self._live
-        self._live[key] = timer = (at, self._sequence, key, action)
-        heappush(self._heap, timer)
-        if moved:
-            self._drop_stale()
-        else:
-            self.next = self._heap[0][0]
-
-    def stop(self, key: Hashable) -> None:
-        if self._live.pop(key, None) is not None:
-            self._drop_stale()
-
-    def __contains__(self, key: Hashable) -> bool:
-        return key in self._live
+    def scope(self, owner: type) -> TimerScope:
+        """Return the scope of the component whose class is `owner`."""
+        return TimerScope(self, owner)
 
     def due(self, now: int) -> Iterator[Action]:
-        """Take the actions due by `now`, in order; those that they set for `now` or earlier too."""
+        """Remove and yield the callbacks that are due by `now`, including any set meanwhile."""
         while self.next is not None and self.next <= now:
             _, _, key, action = heappop(self._heap)
             del self._live[key]
@@ -54,7 +69,7 @@ class Timers:
             yield action
 
     def _drop_stale(self) -> None:
-        """See that the earliest entry is of a timer that is set, and that few others are not."""
+        """Pop stale entries from the top, and rebuild the heap if most entries are stale."""
         heap, live = self._heap, self._live
         if len(heap) > 64 + 4 * len(live):
             heap[:] = live.values()

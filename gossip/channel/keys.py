@@ -43,7 +43,7 @@ class Keys:
     def __init__(self, shared: Shared, channel: Channel, keep: Callable[[bytes], None]) -> None:
         """`keep` saves the keyring for the next run."""
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Keys)
         self._random = shared.random.stream("keyring")
         self._outbox = shared.outbox
         self._troubles = shared.troubles

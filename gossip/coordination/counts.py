@@ -70,7 +70,7 @@ class Counts:
 
     def __init__(self, shared: Shared, store: Store, maps: InternalMaps) -> None:
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Counts)
         self._work = shared.work
         self._wall: Callable[[], int] = store.clock.wall
         self._maps = maps

@@ -129,7 +129,7 @@ class Elections:
     ) -> None:
         """`seen` gives what a member is known to have seen, and `solicit` asks all for that."""
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Elections)
         self._shared = shared
         self._store = store
         self._terms = maps.open("terms", lambda _: None)

@@ -49,7 +49,7 @@ class Presences:
 
     def __init__(self, shared: Shared, store: Store, maps: InternalMaps) -> None:
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Presences)
         self._work = shared.work
         self._store = store
         self._maps = maps

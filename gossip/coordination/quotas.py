@@ -99,7 +99,7 @@ class Quotas:
 
     def __init__(self, shared: Shared, store: Store, expected: Expected) -> None:
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Quotas)
         self._outbox = shared.outbox
         self._wall = store.clock.wall
         self.expect(expected)

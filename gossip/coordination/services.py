@@ -140,7 +140,7 @@ class Services:
         """
         self._membership = shared.membership
         timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Services)
         self._shown = timing.hide_services_after
         self._work = shared.work
         self._store = store
@@ -259,7 +259,7 @@ class Services:
         self.refresh()
         claim = self._claim(member)
         provider = None if claim is None else provider_of(claim)
-        return self._read(self._held[provider] if provider in self._providers else ())
+        return self._read(self._held.get(provider, ()) if provider in self._providers else ())
 
     def _read(self, keys: Iterable[str]) -> list[Found]:
         """The instances with these keys."""

@@ -110,7 +110,7 @@ class Shares:
     def __init__(self, shared: Shared, store: Store, quotas: Quotas) -> None:
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Shares)
         self._outbox = shared.outbox
         self._wall = store.clock.wall
         self._quotas = quotas

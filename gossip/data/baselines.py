@@ -34,7 +34,7 @@ class Baselines:
     def __init__(self, shared: Shared, store: Store) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Baselines)
         self._outbox = shared.outbox
         self._store = store
         self._waiting: list[tuple[bytes, str, Callable[[int], None]]] = []

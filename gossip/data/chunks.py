@@ -101,7 +101,7 @@ class Chunks:
         """`first` is the number of the first parcel: a random one, or chunks of two boots of a
         sender could be put together.
         """
-        self._timers = timers
+        self._timers = timers.scope(Chunks)
         self._patience = patience
         self._piece_bytes = piece_bytes
         self._send = send

@@ -95,7 +95,7 @@ class Comparisons:
         """
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Comparisons)
         self._outbox = shared.outbox
         self._store = store
         self._next_session = session

@@ -32,7 +32,7 @@ class CounterParts:
     def __init__(self, shared: Shared, store: Store, all_count: Callable[[], bool]) -> None:
         """`all_count` tells whether no member that is away was given up."""
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(CounterParts)
         self._store = store
         self._all_count = all_count
         self._known = 0

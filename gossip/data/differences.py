@@ -76,7 +76,7 @@ class Differences:
 
     def __init__(self, shared: Shared, store: Store) -> None:
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Differences)
         self._outbox = shared.outbox
         self._store = store
         self._waiting: dict[str, Hashed | Fetched] = {}

@@ -40,7 +40,7 @@ class Endings:
     """Hides and drops what has ended in one member's store."""
 
     def __init__(self, timers: Timers, store: Store, clock: CommonClock) -> None:
-        self._timers = timers
+        self._timers = timers.scope(Endings)
         self._store = store
         self._clock = clock
         self._changes = clock.changes

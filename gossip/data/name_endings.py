@@ -37,7 +37,7 @@ class NameEndings:
         """`is_over` tells whether an end has passed for certain that a write has set."""
         self._is_over = is_over
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(NameEndings)
         self._store = store
 
     def set(self, name: str, after: int | None) -> None:

@@ -88,7 +88,7 @@ class Replication:
         """
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Replication)
         self._random = shared.random.stream("replication")
         self._outbox = shared.outbox
         self._store = store

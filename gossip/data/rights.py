@@ -39,7 +39,7 @@ class Rights:
     ) -> None:
         """`taken` is called with ended replicas when all of their rights have been taken."""
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Rights)
         self._store = store
         self._taken = taken
         self._ended: dict[str, None] = {}
@@ -48,6 +48,10 @@ class Rights:
         self._heir = ""
         """The replica to which this member passes all its rights: it may be in no list, and may not
         have written."""
+
+    @property
+    def is_busy(self) -> bool:
+        return "rights" in self._timers
 
     def give(self) -> None:
         """This member leaves: another one gets its rights, and it takes no more."""

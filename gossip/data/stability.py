@@ -47,7 +47,7 @@ class Stability:
         """
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Stability)
         self._store = store
         self._expected = expected
         self._reconnect = reconnect

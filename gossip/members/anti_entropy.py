@@ -24,7 +24,7 @@ class AntiEntropy:
     def __init__(self, shared: Shared) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(AntiEntropy)
         self._random = shared.random.stream("anti entropy")
         self._outbox = shared.outbox
         self._heard: dict[str, tuple[bytes, bytes]] = {}

@@ -26,7 +26,7 @@ class Dissemination:
     def __init__(self, shared: Shared) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Dissemination)
         self._random = shared.random.stream("dissemination")
         self._outbox = shared.outbox
         self._work = shared.work

@@ -142,14 +142,14 @@ class Membership:
             patience,
         )
         self._timing = timing
-        self._timers = timers
+        self._timers = timers.scope(Membership)
         self._known_since: dict[str, int] = {}
         """When each name got the key that it has now."""
         self._unannounced: dict[str, None] = {}
         """The members that had failed or left when we first heard of them: users got no event."""
         self.suspicions = Suspicions(
             timing,
-            timers,
+            self._timers,  # one timer per member: it ends a suspicion, or reaps the member
             self.health,
             members=self.__len__,
             others_alive=lambda: any(other.state is State.ALIVE for other in self.others()),

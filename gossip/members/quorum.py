@@ -100,7 +100,7 @@ class Quorum:
         self._work = shared.work
         self._membership = shared.membership
         timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Quorum)
         self._outbox = shared.outbox
         self._expected = expected if expected is None or isinstance(expected, int) else {*expected}
         self._remembered = dict.fromkeys(islice(remembered, MAX_MEMBERS))

@@ -85,7 +85,7 @@ class Reconnect:
         """The join addresses whose usual port another cluster may have."""
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Reconnect)
         self._random = shared.random.stream("reconnect")
         self._outbox = shared.outbox
         self._joins: dict[Address, str] = {}

@@ -75,7 +75,7 @@ class Roaming:
         """With `one_family`, our socket sends to addresses of the family of our own alone."""
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Roaming)
         self._outbox = shared.outbox
         self._reconnect = reconnect
         self._from = address_from

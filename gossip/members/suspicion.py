@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from coterie.gossip.health import Health
 from coterie.gossip.member import Claim, State
-from coterie.gossip.timers import Timers
+from coterie.gossip.timers import TimerScope
 from coterie.gossip.timing import Timing
 
 CASES_MAX = 256
@@ -138,7 +138,7 @@ class Suspicions:
     def __init__(
         self,
         timing: Timing,
-        timers: Timers,
+        timers: TimerScope,
         health: Health,
         *,
         members: Callable[[], int],

@@ -40,7 +40,7 @@ class TagSync:
     def __init__(self, shared: Shared) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(TagSync)
         self._random = shared.random.stream("tag sync")
         self._outbox = shared.outbox
         self._wanted: TagPairs | None = None

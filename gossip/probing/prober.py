@@ -121,7 +121,7 @@ class Prober:
         self._ask = ask
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Prober)
         self._random = shared.random.stream("prober")
         self._outbox = shared.outbox
         self._health = self._membership.health

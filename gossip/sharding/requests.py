@@ -155,7 +155,7 @@ class Requests:
         """`saved` calls a function when all that was kept until now is on the disk."""
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Requests)
         self._shards = shards
         self._calls = calls
         self._store = store

@@ -183,7 +183,7 @@ class Shards:
         """`save` keeps a record for the next run, or deletes it."""
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Shards)
         self._move_after = shared.timing.move_after
         self._calls = calls
         self._replica = replica

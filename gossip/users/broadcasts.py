@@ -108,7 +108,7 @@ class Broadcasts:
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Broadcasts)
         self._random = shared.random.stream("broadcasts")
         self._outbox = shared.outbox
         self._deliver = deliver

@@ -53,7 +53,7 @@ class Bursts:
 
     def __init__(self, shared: Shared, own: Callable[[], EventStream]) -> None:
         self._membership = shared.membership
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Bursts)
         self._random = shared.random.stream("bursts")
         self._outbox = shared.outbox
         self._own = own

@@ -114,7 +114,7 @@ class Queries:
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Queries)
         self._random = shared.random.stream("queries")
         self._outbox = shared.outbox
         self._calls = calls

@@ -53,7 +53,7 @@ class Repair:
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers
+        self._timers = shared.timers.scope(Repair)
         self._random = shared.random.stream("repair")
         self._outbox = shared.outbox
         self._streams = streams

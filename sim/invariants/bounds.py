@@ -115,7 +115,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("comparisons to answer", len(replication.differences._waiting), members),
         ("hashes of others", len(peer._anti_entropy._heard), members),
         # Their number is that of the writes in the milliseconds until the timer.
-        ("keys to push", 0 if "push" in timers else len(replication._unpushed), 0),
+        ("keys to push", 0 if "push" in replication._timers else len(replication._unpushed), 0),
         (
             "keys ahead of the causal context",
             len(peer.store.extra),

@@ -96,3 +96,15 @@ def test_it_agrees_with_a_plain_dictionary(steps: list[tuple[str, int | None]]) 
     due = noted.due(10)
     assert sorted(due) == sorted(key for key, at in plain.items() if at <= 10)
     assert [plain[key] for key in due] == sorted(plain[key] for key in due)
+
+
+def test_equal_keys_in_different_scopes_are_different_timers() -> None:
+    timers, fired = Timers(), []
+    first, second = timers.scope(int), timers.scope(str)
+    first.set("compare", 1, lambda _: fired.append("first"))
+    assert "compare" not in second
+    second.set("compare", 2, lambda _: fired.append("second"))
+    timers.stop("compare")
+    for action in timers.due(2):
+        action(2)
+    assert fired == ["first", "second"]

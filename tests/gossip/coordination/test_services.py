@@ -245,3 +245,13 @@ def test_malformed_records_are_passed_over(sim):
     sim.run(1)
     assert found(sim) == [[]] * 3
     assert services(sim, "n0").names() == {}
+
+
+def test_a_member_offers_nothing_after_it_deregisters_its_last_service(sim):
+    """An alias check calls `offered_by` for the member that it watches."""
+    services(sim, "n1").put("a", record("web"))
+    sim.run(1)
+    assert [each.id for each in services(sim, "n2").offered_by("n1")] == ["a"]
+    services(sim, "n1").delete("a")
+    sim.run(1)
+    assert services(sim, "n2").offered_by("n1") == []

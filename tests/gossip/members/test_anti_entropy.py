@@ -92,3 +92,17 @@ def test_who_was_not_told_that_a_failed_member_was_made_to_leave_finds_out() -> 
     talk.heal()
     assert talk.views()["n2"]["n1"] == "failed"
     talk.until(lambda: talk.views()["n2"]["n1"] == "left", 120)
+
+
+def test_a_range_sync_does_not_suppress_table_sync() -> None:
+    talk = Conversation()
+    peer = talk.peer("n0")
+    friend = talk.friend(peer)
+    talk.run(3)
+    peer._replication.comparisons.begin(friend.claim, talk.now)  # the friend never responds
+    assert not friend.heard(Buckets)
+    for _ in range(30):
+        friend.says(peer, Ack(0, hashes(peer)[0], b"another!"))
+        talk.run(0.1)
+    assert peer.is_comparing
+    assert friend.heard(Buckets)

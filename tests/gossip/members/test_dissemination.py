@@ -46,14 +46,14 @@ class Script:
         self.spreading.schedule(self.now)
 
     def gossip_at(self) -> int | None:
-        entry = self.timers._live.get("gossip")
+        entry = self.timers._live.get((Dissemination, "gossip"))
         return entry[0] if entry else None
 
     def fire(self) -> None:
         at = self.gossip_at()
         assert at is not None
         self.now = max(self.now, at)
-        self.timers.stop("gossip")
+        self.spreading._timers.stop("gossip")
         self.spreading._gossip(self.now)
 
 

@@ -165,7 +165,7 @@ def test_a_relay_that_is_refused_says_so_at_once() -> None:
 def test_a_relay_says_after_80_percent_of_its_time_that_there_was_no_answer() -> None:
     """Lifeguard, IV.A: nacks after 80 % of the time-out."""
     script = Script("a", "b")
-    script.timers.stop("probe")
+    script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     script.wait(TIMING.probe_timeout * 4 // 5 - 1)
     assert script.requests == []
@@ -180,7 +180,7 @@ def test_a_relay_says_after_80_percent_of_its_time_that_there_was_no_answer() ->
 
 def test_a_relay_that_slept_says_nothing() -> None:
     script = Script("a", "b")
-    script.timers.stop("probe")
+    script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     script.oversleep(10 * SECOND)
     assert script.requests == []
@@ -189,7 +189,7 @@ def test_a_relay_that_slept_says_nothing() -> None:
 
 def test_a_relay_that_brings_an_answer_sends_no_nack() -> None:
     script = Script("a", "b")
-    script.timers.stop("probe")
+    script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     script.answer(script.probes[0][0], "a")
     script.wait(2 * SECOND)
@@ -226,7 +226,7 @@ def test_a_suspect_is_pressed_until_it_refutes() -> None:
     word = claim(target, incarnation=1, address=where(target))
     script.membership.apply(word, script.now)
     script.wait(script.now + TIMING.probe_interval)
-    assert ("suspect", target) not in script.timers
+    assert ("suspect", target) not in script.prober._timers
 
 
 def test_further_witnesses_are_asked_who_do_not_accuse_yet_and_are_told_of_whom() -> None:
@@ -261,7 +261,7 @@ def test_without_witnesses_a_suspect_is_left_alone_as_swim_has_it() -> None:
     assert script.states() == {State.ALIVE}
     script.wait(script.now + SECOND)
     assert script.suspicion(target).accusers.keys() == {"me"}
-    assert ("suspect", target) not in script.timers
+    assert ("suspect", target) not in script.prober._timers
 
 
 def test_questions_about_suspects_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -277,7 +277,7 @@ def test_nobody_gives_testimony_against_itself() -> None:
     his own it is enough to have us believed failed.
     """
     script = Script("a", "b")
-    script.timers.stop("probe")
+    script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "me", WALL), ORIGIN, 0)
     script.wait(10**9)
     for _, message in script.requests:
