@@ -28,6 +28,7 @@ import trio
 from coterie import gossip
 from coterie.crdt import CausalContext, CrdtError, Guarded, NamedValues, Replicated
 from coterie.crdt.door import changes
+from coterie.crdt.erasure import keys_of, mark
 from coterie.crdt.expiry import TTL_MAX
 from coterie.crdt.store import DROPPED
 from coterie.gossip.effects import Readiness, Trouble
@@ -71,7 +72,7 @@ from coterie.node.secret import as_key, cluster_key
 from coterie.node.storage import backup
 from coterie.node.storage.backup import Restored
 from coterie.node.storage.disk import Disk
-from coterie.node.storage.erasure import ERASED, Erasure, is_gone, keys_of, mark
+from coterie.node.storage.erasure import ERASED, Erasure, is_gone
 from coterie.node.storage.fullness import limits_of
 from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watcher, Watchers
 from coterie.node.tags import Tags

@@ -95,7 +95,25 @@ class Driver:
     def boot(self) -> None:
         """Start the first process of every host; all join through n0."""
         for host in self.hosts:
-            self._boot(host, [self.hosts[0].address] if host.index else [])
+            if not host.starts_late:
+                self._boot(host, [self.hosts[0].address] if host.index else [])
+
+    def member_of(self, node: str) -> str:
+        """Return the member name of a node. Any other string is returned unchanged."""
+        return next((host.member for host in self.hosts if host.name == node), node)
+
+    def _configured_secret(self, host: Host) -> bytes:
+        """Return the secret in the settings of a host.
+
+        When the first secret is removed, operators put a valid one into the settings of every node
+        that they have not expelled.
+        """
+        if self.network.intact or host.name in self.expelled:
+            return self._secret
+        boots = self.watch.exemptions.boots.values()
+        rings = [boot.peer.keys.ring for boot in boots if boot.host.name not in self.expelled]
+        valid = [*max(rings, key=lambda ring: ring.version).secrets] if rings else []
+        return self._secret if self._secret in valid or not valid else valid[0]
 
     def secret_of(self, text: str) -> bytes:
         """The secret that a text stands for; "first" is that of the start."""
@@ -123,7 +141,7 @@ class Driver:
     def _boot(self, host: Host, join: Sequence[Address]) -> None:
         self._at = self.trace.record(self.queue.now, Kind.START, host.index)
         try:
-            peer = host.boot(self.seed, self._secret, self.queue.now)
+            peer = host.boot(self.seed, self._configured_secret(host), self.queue.now)
             peer.on_write = partial(self._wrote, host, peer)
             peer.store.refusal = lambda _: _ended(host)
             peer.quotas.expect([each.name for each in self.hosts])
@@ -149,8 +167,8 @@ class Driver:
 
     def _wrote(self, host: Host, peer: Peer) -> None:
         """A user changed data: `next_wake` may have moved to this very moment."""
-        # A member that leaves still says which shards it has.
-        if host.peer is not peer or not (host.running or peer.shards.is_used):
+        # A member that leaves still writes by itself, but its user must not.
+        if host.peer is not peer or not (host.running or host.in_step):
             raise _ended(host)
         self._at = self.trace.record(self.queue.now, Kind.WRITE, host.index)
         self.watch.wrote(host, peer, self.queue.now)
@@ -206,7 +224,7 @@ class Driver:
         peer = host.peer
         assert peer is not None
         clock = host.clocks.monotonic()
-        self.watch.verdicts.woke = False
+        self.watch.verdicts.woke, host.in_step = False, True
         if source is None:
             peer.refused(datagram, clock)
         elif self.network.intact:
@@ -275,12 +293,15 @@ class Driver:
             self.watch.stuck(host, now)
         self._at = self.trace.record(now, WAKE, host.index)
         clock = host.clocks.monotonic()
-        self.watch.verdicts.woke = True
+        self.watch.verdicts.woke = host.in_step = True
         peer.wake(clock)
         self.perform(host, peer, clock)
 
     def perform(self, host: Host, peer: Peer, clock: int) -> None:
         """Perform the effects of a process in order, and set its timer."""
+        host.in_step = False
+        if host.hostname:
+            host.member = peer.name
         self.watch.stepped(host, peer, self.queue.now, clock)
         trouble = ""
         for effect in peer.effects():
@@ -330,6 +351,8 @@ class Driver:
         """A process hears that its records are on the disk, if it still runs."""
         if host.peer is peer:
             clock = host.clocks.monotonic()
+            host.disk.flush()
+            host.in_step = True
             peer.saved(clock)
             self.perform(host, peer, clock)
 

@@ -18,7 +18,6 @@ from coterie.gossip import (
     UserEventsLost,
 )
 from coterie.gossip.channel.keyring import SECRETS_MAX
-from coterie.gossip.common_clock import SLEPT
 from coterie.gossip.coordination.shares import Hit
 from coterie.gossip.member import Recipient, State
 from coterie.gossip.sharding.requests import Found, Place
@@ -27,7 +26,7 @@ from coterie.gossip.wire.messages import encode_claims
 from coterie.gossip.wire.query_filter import where
 from coterie.sim.driver import FIRST, Driver
 from coterie.sim.errors import SimError
-from coterie.sim.invariants.coordination import LENGTH, RATE, key_of
+from coterie.sim.invariants.coordination import RATE, key_of
 from coterie.sim.invariants.sharding import place_of
 from coterie.sim.machine.byzantine import LIES
 from coterie.sim.machine.clocks import drift
@@ -107,11 +106,8 @@ class Handle(NamedValues):
 
     def drop(self, name: str) -> None:
         """Remove all that this node has seen under a name; `KeyError` when there is nothing."""
-        peer = self._peer()
-        since = peer.store.context.last(peer.store.replica)
         with self.batch():
-            peer.drop(name)
-        self._world.watch.data.sums.dropped(peer, name, since)
+            self._peer().drop(name)
 
     def digest(self) -> str:
         """The hash of the whole replicated state of this node."""
@@ -147,23 +143,28 @@ class Handle(NamedValues):
         relays: int = 0,
         think: float = 0.0,
         decline: bool = False,
+        zone: str = "",
     ) -> int:
         """Send a query to the users of all nodes, or `only` of these; returns its number.
 
         A simulated user answers after `think` seconds with the name of its node and the topic, or
-        declines. The errors are those of `broadcast`.
+        declines. With `zone`, only members whose tag `zone` matches that pattern are asked. The
+        errors are those of `broadcast`.
         """
         peer, world, host = self._speaking(), self._world, self._host
         took, wait = nanoseconds(think, "think"), nanoseconds(timeout, "timeout")
-        names = tuple(only)
-        chosen = where(names=names) if names else None
+        names = tuple(map(world.member_of, only))
+        patterns = {"zone": zone} if zone else None
+        chosen = where(names=names, patterns=patterns) if names or zone else None
         try:
             number = peer.query(topic, payload, wait, self._clock, where=chosen, relays=relays)
         except TooManyEvents as error:
             raise SimError(f"{self.name}: {error}") from None
         self._say(f"{number} {topic} {payload!r}?")
         world.manners[self.name, number] = took, decline
-        world.watch.broadcasts.said(host, peer, number, topic, payload, world.queue.now, names)
+        world.watch.broadcasts.said(
+            host, peer, number, topic, payload, world.queue.now, names, is_filtered=bool(zone)
+        )
         world.watch.queries.asked(host, number, self._clock + wait)
         self._perform(peer)
         return number
@@ -273,40 +274,48 @@ class Handle(NamedValues):
         held = self._world.watch.coordination.candidacies.get((self._host.index, self._host.boots))
         return held is not None and name in held and held[name].leads
 
-    def hit(self, name: str, n: int = 1, *, exact: bool = False) -> bool:
-        """Use a limit of ten in two seconds; whether it was admitted at once. An exact one may ask
-        other nodes first.
+    def hit(self, name: str, n: int = 1, *, exact: bool = False, per: float = 2.0) -> bool:
+        """Use a rate limit of ten in `per` seconds, and return whether the hit was admitted
+        immediately. An exact limit may ask other nodes first.
         """
         peer, world, host = self._speaking(), self._world, self._host
         count(n)
+        length = nanoseconds(per, "per")
         self._say(f"{n} uses of {name}")
         if not exact:
-            counted = peer.counts.add(key_of(name), LENGTH, n, RATE)
+            counted = peer.counts.add(key_of(name), length, n, RATE)
             if counted is not None:
                 now, calm = world.queue.now, world.calm
-                world.watch.limits.admitted(host, peer, name, n, now, calm=calm)
+                world.watch.limits.admitted(host, peer, (name, length), n, now, calm=calm)
             return counted is not None
         made: list[Hit] = []
 
         def decided() -> None:
             if made and made[0].admitted:
-                world.watch.limits.admitted_exactly(host, peer, name, n, world.queue.now)
+                world.watch.limits.admitted_exactly(host, peer, (name, length), n, world.queue.now)
 
-        made.append(peer.shares.hit(key_of(name), LENGTH, RATE, n, self._clock, decided))
+        made.append(peer.shares.hit(key_of(name), length, RATE, n, self._clock, decided))
         decided()  # it may be decided already
         self._perform(peer)
         return made[0].admitted is True
 
     def sharded(self, verb: str, key: str) -> bool:
-        """Put, get or delete an entry of a sharded map. What is put is a number that no other write
-        has; what comes of it is for the checkers.
+        """Put, get, list or delete an entry of a sharded map. Each put writes a unique number, and
+        only the checkers see the results.
         """
         peer, host, queue = self._speaking(), self._host, self._world.queue
         watch = self._world.watch.sharding
         watch.look(self._world.network, queue.now)
         until, place = self._clock + SHARDED_FOR, place_of(key)
         self._say(f"{verb} {key}")
-        if verb == "get":
+        if verb == "list":
+            peer.use_shards(
+                lambda sharded, now: sharded.entries_in(
+                    [place[0]], b"", until, now, lambda *_: None
+                ),
+                self._clock,
+            )
+        elif verb == "get":
             expected = watch.expects(host, peer, key)
 
             def found(all_found: dict[Place, Found], _: int) -> None:
@@ -332,9 +341,10 @@ class Handle(NamedValues):
     def force_leave(self, name: str) -> bool:
         """Force a suspected or failed member to leave; False when there is no such member."""
         peer = self._speaking()
+        name = self._world.member_of(name)
         gone = peer.force_leave(name, self._clock)
         if gone:
-            self._world.watch.data.forgets = True
+            self._world.watch.forced_out(name)
             self._say(f"{name} is to be gone")
             self._perform(peer)
         return gone
@@ -382,8 +392,8 @@ class Handle(NamedValues):
         self._disturb(Kind.SAY, f"expels {name} with the secret {secret}")
         self._world.expelled.add(name)
         self._world.watch.sharding.expelled.add(name)
-        self._world.watch.data.forgets = True
-        peer.keys.expel([name], key, self._clock)
+        self._world.watch.forced_out(self._world.member_of(name))
+        peer.keys.expel([self._world.member_of(name)], key, self._clock)
         self._keyed(peer)
         return True
 
@@ -393,7 +403,8 @@ class Handle(NamedValues):
         """
         keys = self._peer().keys
         named = {claim.name for claim in keys._known() if keys._stays(claim)}
-        return named | self._world.expelled >= self._world.names
+        hosts, expelled = self._world.hosts, self._world.expelled
+        return all(host.member in named or host.name in expelled for host in hosts)
 
     def _keyed(self, peer: Peer) -> None:
         self._world.network.intact = False  # members that hear of it later drop some datagrams
@@ -402,6 +413,7 @@ class Handle(NamedValues):
     def lie(self, what: str, about: str, accuser: str) -> bool:
         """Tell all members one of the `LIES` about another; False if that one is unknown here."""
         peer, world = self._speaking(), self._world
+        about, accuser = world.member_of(about), world.member_of(accuser)
         known, liar = peer._membership.get(about), peer._membership.identity
         if known is None or known.key == liar.key:  # with a cloned disk, both have one key
             return False
@@ -414,7 +426,7 @@ class Handle(NamedValues):
             world.watch.verdicts.condemned(accuser, claim)
         for other in world.hosts:
             if other is not self._host:
-                recipient = Recipient(other.address, other.name)
+                recipient = Recipient(other.address, other.member)
                 peer._outbox.send(recipient, encode_claims([encode_claim(claim)]))
         self._perform(peer)
         return True
@@ -466,9 +478,9 @@ class Handle(NamedValues):
         if alone:
             delay = nanoseconds(world.network.faults.delay, "delay")
             world.watch.departures.crashed(host, now, delay)
+        host.powered = not power
         world.watch.ended(host, now)
         host.forget()
-        host.powered = not power
         if power:
             world.befell["writes lost"] += host.disk.lose_power(now)
 
@@ -488,6 +500,8 @@ class Handle(NamedValues):
         if not host.departed or lose_disk or disk is not None:
             world.calm = False  # a member that left and comes back is not a fault
         world.disturbed = world.queue.now
+        if host.peer is not None:  # it is still leaving
+            world.watch.ended(host, world.queue.now)
         host.forget()
         if lose_disk or disk is not None:
             world.watch.data.unsafe(host)
@@ -496,7 +510,6 @@ class Handle(NamedValues):
         if disk is not None:
             self._disturb(Kind.RESTORE, sorted(disk.records))
             host.disk.restore(disk)
-            world.watch.services.vague = True
         world.restart(host)
 
     def pause(self) -> None:
@@ -513,16 +526,18 @@ class Handle(NamedValues):
         if self._host.paused:
             self._world.resume(self._host)
 
-    def leave(self) -> None:
+    def leave(self, handover: float = 0.0) -> None:
         """Let the node leave and end. It no longer runs from now on, though its last datagrams
-        still go out.
+        still go out. It waits up to `handover` seconds for another member to hold its data.
         """
         peer, world = self._peer(), self._world
         if self._host.paused:
             raise SimError(f"{self.name} is paused: resume it, then it can leave")
         world.say(self._host, "", Kind.LEAVE)
-        world.watch.departures.leaves(self._host, peer, self._clock, calm=world.calm)
-        peer.leave(self._clock)
+        wait = nanoseconds(handover, "handover")
+        world.watch.departures.leaves(self._host, peer, self._clock + wait, calm=world.calm)
+        world.watch.exemptions.leaves(self._host, world.queue.now)
+        peer.leave(self._clock, handover=wait)
         self._host.running = False
         self._perform(peer)
 
@@ -540,7 +555,6 @@ class Handle(NamedValues):
         gained = drift(rate)
         self._disturb(Kind.DRIFT, gained)
         self._host.clocks.set_drift(gained)
-        self._world.watch.data.drifts = True
         self._world.set_timer(self._host)  # its timer may be due sooner now
 
     def jump(self, seconds: float, monotonic: bool = False) -> None:
@@ -553,7 +567,7 @@ class Handle(NamedValues):
         self._disturb(Kind.JUMP, f"{by} {monotonic:d}")
         self._host.clocks.jump(by, monotonic=monotonic)
         if monotonic:
-            self._world.watch.data.slack += min(by, SLEPT)
+            self._world.watch.exemptions.slept(by)
         self._world.set_timer(self._host)
 
     def slow(self, seconds: float, inbox: int = INBOX_MAX) -> None:
@@ -593,34 +607,35 @@ class Handle(NamedValues):
         self._disturb(Kind.DISK, astuple(worse))
         self._host.disk.health = worse
         self._world.watch.data.unsafe(self._host)
+        if not self._host.disk.is_healthy:
+            self._world.watch.exemptions.disk_failed(self._host)
 
     def rot(self, records: int = 1) -> int:
         """Flip a bit in that many of the synced records; returns how many there were.
 
-        The next process reads them at its start.
+        The next process notices the damage and refuses to start, as a real node does.
         """
         world = self._world
         rotten = self._host.disk.rot(count(records), world.queue.now)
         self._disturb(Kind.ROT, rotten)
         world.befell["rotten"] += len(rotten)
-        world.watch.rotten = world.watch.rotten or bool(rotten)
         return len(rotten)
 
     def snapshot(self) -> Snapshot:
         """The content of the disk now, for a restart from an old disk or from a cloned one."""
-        return Snapshot(self._host.disk.read(self._world.queue.now))
+        return Snapshot(self._host.disk.read(self._world.queue.now), self._host.disk)
 
     def swap(self, other: Handle) -> bool:
         """Exchange the disks of this node and another one, as volumes that are attached to other
-        machines. False if one of them still runs.
+        machines. False if one of them still runs, or has no data directory.
         """
         mine, theirs, watch = self._host, other._host, self._world.watch
-        if mine.peer is not None or theirs.peer is not None:
+        if any(host.peer is not None or not host.boots or host.diskless for host in (mine, theirs)):
             return False
         self._world.disturb(Kind.SWAP, mine.index, theirs.index)
         mine.disk, theirs.disk = theirs.disk, mine.disk
         watch.data.swapped(mine, theirs)
-        watch.services.vague = True
+        watch.services.moved(mine.disk.identity, theirs.disk.identity)
         return True
 
     def _peer(self) -> Peer:

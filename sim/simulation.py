@@ -53,7 +53,8 @@ def disagreeing(nodes: Sequence[L], alive: Callable[[L], Iterable[str]], first: 
 
 def alive(node: Handle) -> list[str]:
     """The members that a node sees alive."""
-    return [name for name, state in node.members().items() if state == "alive"]
+    nodes = {host.member: host.name for host in node._world.hosts if host.hostname and host.running}
+    return [nodes.get(name, name) for name, state in node.members().items() if state == "alive"]
 
 
 def timed_out(timeout: float, now: int, seed: int) -> SimTimeout:
@@ -176,6 +177,8 @@ class Simulation(Cluster):
         self._hosts = {host.name: host for host in self._world.hosts}
         self.snapshots: dict[str, Snapshot] = {}
         """Snapshots of disks that a plan took, by their names."""
+        self.backups: dict[str, list[bytes]] = {}
+        """Backups that a plan made, by their names."""
         self._running = False
         self._doubtful = 0  # the node that disagreed at the last `converged`
         self.replay = ""

@@ -15,11 +15,7 @@ from typing import Any
 
 import trio
 
-from coterie.crdt import CausalContext, EWFlag, LWWMap, ORMap, ORSet, Store
-from coterie.crdt.keys import close, encode_key, escape
-from coterie.crdt.paths import kinds, section
-from coterie.crdt.store import INTERNAL
-from coterie.crdt.values import element_to_key
+from coterie.crdt import CausalContext, Store
 from coterie.node.storage.disk import Disk
 
 log = logging.getLogger("coterie")
@@ -42,35 +38,6 @@ class Erasure:
     """Whether nothing is left at any member."""
     waiting: tuple[str, ...]
     """The members that have not confirmed it, by name: the failed ones too."""
-
-
-def keys_of(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
-    """The keys of all leaves to erase."""
-    if key is not None and prefix:
-        raise ValueError("erase takes a key of one name, or a prefix of names")
-    start = escape(encode_key(name)) if prefix else close(encode_key(name))
-    if key is None:
-        return list(store.keys(start))
-    found: list[bytes] = []
-    for kind in kinds(store.order, start):
-        whole = start + bytes([kind.KIND])
-        if kind is ORSet:
-            found += [leaf] if store.shown(leaf := whole + element_to_key(key)) else []
-        elif kind is LWWMap:
-            found += [leaf] if store.shown(leaf := whole + encode_key(key)) else []
-        elif kind is ORMap:
-            found += store.keys(whole + close(encode_key(key)))
-        else:
-            raise ValueError(f"{name!r} is a {kind.NAME}, which has no keys")
-    return found
-
-
-def mark(store: Store) -> list[Any]:
-    """What the other members have to have seen, for `is_gone`: a new event, which removes nothing.
-    A member where it is stable has seen all that this one had, also what others have removed.
-    """
-    store.change([], [section(b"", INTERNAL + "erased", EWFlag)])
-    return [store.replica, store.context.last(store.replica)]
 
 
 async def is_gone(store: Store, disk: Disk | None, save: Callable[[], None], seen: Any) -> bool:

@@ -22,6 +22,7 @@ from typing import Any, TextIO
 
 from coterie.sim.cli.run import REFRESH_SECONDS, say
 from coterie.sim.errors import SimError
+from coterie.sim.invariants.promises import WORDS
 from coterie.sim.plans.plan import VERSION
 from coterie.sim.search.marks import missing
 from coterie.sim.search.sweep import (
@@ -137,6 +138,10 @@ class Sweep:
         """The seeds that have a result."""
         self.failures: list[Row] = []
         self.marks: Counter[str] = Counter()
+        self.checks: Counter[str] = Counter()
+        """How often each invariant was checked."""
+        self.exemptions: Counter[str] = Counter()
+        """How often each exception in the guarantees applied."""
         self.interrupted = False
         self.wall = 0.0
         """Real seconds, without those of earlier sweeps in a resumed file."""
@@ -173,6 +178,8 @@ class Sweep:
         """Add the result of a seed."""
         self.known.add(row["seed"])
         self.marks.update(row.get("marks", {}))
+        self.checks.update(row.get("checks", {}))
+        self.exemptions.update(row.get("exemptions", {}))
         self.virtual += row.get("virtual_seconds", 0.0)
         self._messages += row.get("messages", 0)
         if row["verdict"] != "held":
@@ -219,6 +226,8 @@ class Sweep:
             "failures": sorted(self.failures, key=lambda row: int(row["seed"])),
             "marks": dict(sorted(self.marks.items())),
             "never": missing(self.marks),
+            "checks": {name: self.checks[name] for name in sorted(WORDS)},
+            "exemptions": dict(sorted(self.exemptions.items())),
             "messages": self._messages,
             "virtual_seconds": round(self.virtual, 3),
             "wall_seconds": round(self.wall, 3),
@@ -244,7 +253,7 @@ def failure(row: Row) -> str:
 
 
 def show_text(sweep: Sweep) -> None:
-    """Print a line for each failure, a summary, and the marks that were met and never met."""
+    """Print a line for each failure, a summary, the checks, the exemptions and the marks."""
     result = sweep.result()
     for row in result["failures"]:
         print(failure(row))
@@ -254,7 +263,16 @@ def show_text(sweep: Sweep) -> None:
         f"{result['virtual_seconds'] / 3600:,.1f} virtual hours, {result['messages']:,} datagrams "
         f"in {result['wall_seconds']:,.1f} s, {result['seeds_per_second']:,.1f} seeds a second"
     )
-    met = [f"{name} {count:,}" for name, count in result["marks"].items()]
-    for words, names in (("met", met), ("never met", result["never"])):
+    counts = {
+        key: [f"{name} {count:,}" for name, count in result[key].items() if count]
+        for key in ("checks", "exemptions", "marks")
+    }
+    for words, names in (
+        ("checked", counts["checks"]),
+        ("never checked", [name for name, count in result["checks"].items() if not count]),
+        ("exempted", counts["exemptions"]),
+        ("met", counts["marks"]),
+        ("never met", result["never"]),
+    ):
         if names:
             print(fill(f"{words}: {', '.join(names)}", width=100, subsequent_indent="  "))

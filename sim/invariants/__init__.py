@@ -25,15 +25,16 @@ from coterie.gossip import (
 )
 from coterie.sim.invariants.broadcasts import BroadcastsChecker, QueriesChecker
 from coterie.sim.invariants.coordination import CoordinationChecker, LimitsChecker, ServicesChecker
-from coterie.sim.invariants.data import DataChecker
+from coterie.sim.invariants.data import DataChecker, is_syncing
+from coterie.sim.invariants.exemptions import Exemptions
 from coterie.sim.invariants.keys import KeysChecker
 from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
 from coterie.sim.invariants.news import NewsChecker
 from coterie.sim.invariants.promises import (
     INVARIANTS,
-    STORED,
     Broken,
     Invariant,
+    Report,
     StuckError,
     invariant_of,
 )
@@ -43,6 +44,8 @@ from coterie.sim.invariants.sharding import ShardingChecker
 from coterie.sim.invariants.state import examined
 from coterie.sim.invariants.verdicts import DeparturesChecker, VerdictsChecker
 from coterie.sim.machine.host import Host
+from coterie.sim.oracle.checker import Cell, Oracle
+from coterie.sim.value_paths import Place
 
 __all__ = [
     "INVARIANTS",
@@ -67,18 +70,16 @@ class Checkers:
 
     def __init__(self, hosts: Sequence[Host] = ()) -> None:
         self._hosts = hosts
-        self.broken: list[Broken] = []
-        """The violations so far, each invariant once per node."""
-        self._known: dict[tuple[str, str], None] = {}
+        self.report = Report()
+        self.broken = self.report.broken
         # By observing host: its boot, and the greatest incarnation it reported of each member.
         self._seen: dict[int, tuple[int, dict[tuple[str, str], int]]] = {}
-        self.rotten = False
-        """Whether bits on a disk have rotted. Records have no checksum yet, so from then on data
-        and the members' own records cannot be checked."""
+        self.exemptions = Exemptions(hosts, self.report)
+        self.oracle = Oracle(hosts, self.exemptions, self.report)
         self.channel = SealingChecker(len(hosts), self.report)
         self.replays = ReplaysChecker(self.report)
         self.keys = KeysChecker(hosts, self.report)
-        self.data = DataChecker(self.channel, self.report)
+        self.data = DataChecker(self.channel, self.exemptions, self.oracle, self.report)
         self.members = MembersChecker(hosts, self.report)
         self.news = NewsChecker(self.report)
         self.records = RecordsChecker(hosts, self.report)
@@ -89,15 +90,7 @@ class Checkers:
         self.coordination = CoordinationChecker(hosts, self.report)
         self.limits = LimitsChecker(self.report)
         self.services = ServicesChecker(hosts, self.report)
-        self.sharding = ShardingChecker(hosts, self.report)
-
-    def report(self, invariant: str, node: str, at: int, detail: str) -> None:
-        """Record a violation of the invariant of this name."""
-        if self.rotten and invariant in STORED:
-            return
-        if (invariant, node) not in self._known:
-            self._known[invariant, node] = None
-            self.broken.append(Broken(invariant_of(invariant), node, at, detail))
+        self.sharding = ShardingChecker(hosts, self.exemptions, self.report)
 
     # Called as the run goes.
 
@@ -105,15 +98,31 @@ class Checkers:
         """A process started."""
         self.channel.busy = now
         self.departures.disturbed()
+        is_copy = host.disk.is_copy and not host.diskless
+        self.exemptions.booted(host, peer, now)
+        self.oracle.booted(host, is_copy=is_copy)
+        if is_copy:
+            self.services.moved(host.disk.identity)
         self.data.booted(host, peer, now)
         self.coordination.booted(host, peer)
 
     def ended(self, host: Host, now: int) -> None:
         """A process ended."""
         self.channel.busy = now
+        self.exemptions.exited(host, now)
         self.data.ended(host, now)
         self.members.ended(host, now)
         self.sharding.ended(host, now)
+
+    def forced_out(self, member: str) -> None:
+        """Record that an operator forced a member to leave, or expelled it."""
+        self.exemptions.forced_out(member)
+        self.oracle.rights_duplicated()
+
+    def damaged(self, leaf: bytes, name: str, key: str) -> None:
+        """Record that a process lost an entry of a map from its memory."""
+        self.data.damaged.add(leaf)
+        self.oracle.damaged(Cell(Place("map", name), key))
 
     def wrote(self, host: Host, peer: Peer, now: int) -> None:
         """A user changed data."""
@@ -122,6 +131,7 @@ class Checkers:
 
     def stepped(self, host: Host, peer: Peer, now: int, clock: int) -> None:
         """A process handled a datagram, a timer or a call; `clock` is its own monotonic time."""
+        self.exemptions.stepped(host, peer, now)
         self.data.stepped(host, peer, now)
         self.records.stepped(host, peer)
         self.verdicts.stepped(host, peer, clock)
@@ -129,6 +139,8 @@ class Checkers:
         self.news.stepped(host, clock)
         if self.members.stepped(host, peer, now, clock):
             self.data.held(host, peer, self._hosts, now)
+            if not is_syncing(peer.store):
+                self.oracle.look(host, now)
             self.records.look(host, peer, now)
             self.news.look(host, peer, now)
             self.coordination.look(host, peer, now)
@@ -143,6 +155,7 @@ class Checkers:
         """A process reported a membership event to its user; `calm`: no fault has occurred."""
         self.channel.busy = now
         member = event.member
+        self.report.checked("forward")
         if calm and isinstance(event, MemberFailed):
             self.report("accurate", host.name, now, f"{member.name} failed")
         if calm and isinstance(event, MemberSuspected) and self._runs(member.name):
@@ -196,19 +209,20 @@ class Checkers:
 
         `intact`: no datagram was ever corrupted; `calm`: no fault has occurred.
         """
+        self.report.checked("progress", *["accurate"] * calm)
         self.broadcasts.examine(now, calm=calm)
         self.queries.examine(hosts, now)
         self.sharding.examine(now)
         for host in hosts:
             if host.running and host.peer is not None:
                 self.data.examine(host, host.peer, now)
+                if not is_syncing(host.peer.store):
+                    self.oracle.look(host, now, everything=True)
         yield from self.broken
-        for broken in examined(hosts, now, intact=intact):
-            if not (self.rotten and broken.invariant.name in STORED):
-                yield broken
+        yield from examined(hosts, now, self.report, self.data.may_differ, intact=intact)
 
     def _runs(self, name: str) -> bool:
-        return any(host.name == name and host.running for host in self._hosts)
+        return any(host.member == name and host.running for host in self._hosts)
 
     def _known_to(self, host: Host) -> dict[tuple[str, str], int]:
         boot, known = self._seen.get(host.index, (-1, {}))

@@ -81,9 +81,11 @@ class BroadcastsChecker:
         payload: Any,
         now: int,
         only: Collection[str] = (),
+        *,
+        is_filtered: bool = False,
     ) -> None:
         """A user sends a broadcast or a query, to all or to `only` some. Call this before any
-        process delivers it.
+        process delivers it. A query that `is_filtered` by tags is owed to no particular member.
         """
         known = {
             (claim.name, claim.epoch)
@@ -95,10 +97,10 @@ class BroadcastsChecker:
             for other in self._hosts
             if other.peer is not None
             and other.running
-            and (other.name, other.peer._membership.me.epoch) in known
-            and (not only or other.name in only)
+            and (other.member, other.peer._membership.me.epoch) in known
+            and (not only or other.member in only)
         )
-        if number > FIRST_CALL:  # it is no event: nobody repairs it, and its order is free
+        if is_filtered or number > FIRST_CALL:  # a direct query is not repaired or ordered
             owed = ()
         origin = host.index, host.boots
         self._said.setdefault(origin, {})[number] = Said(now, topic, payload, owed, only)
@@ -108,7 +110,7 @@ class BroadcastsChecker:
         key = host.index, host.boots, effect.origin
         self._told_lost[key] = self._told_lost.get(key, 0) + effect.missed
         for (index, _), heard in self._heard.get(key[:2], {}).items():
-            if self._hosts[index].name == effect.origin:
+            if self._hosts[index].member == effect.origin:
                 heard.lost += effect.missed
 
     def heard(self, host: Host, event: UserEvent | QueryAsked, now: int) -> None:
@@ -121,9 +123,10 @@ class BroadcastsChecker:
         origin, process = self._process(name, boot), (host.index, host.boots)
         events = self._said.get(origin, {}) if origin else {}
         said = events.get(number)
+        self._report.checked("said", "in-order", "no-gap")
         if said is None or (said.topic, said.payload) != (event.topic, event.payload):
             self._report("said", host.name, now, f"{words} about {event.topic!r}")
-        elif said.only and host.name not in said.only:
+        elif said.only and host.member not in said.only:
             self._report("said", host.name, now, f"{words}, sent only to {', '.join(said.only)}")
         if origin is None or number > FIRST_CALL:
             return
@@ -162,7 +165,7 @@ class BroadcastsChecker:
                     if process in said.owed and number not in heard.numbers
                 ]
                 # A report of losses has only a count, and only the oldest events are ever lost.
-                yield from missing[self._told_lost.get((*process, source.name), 0) :]
+                yield from missing[self._told_lost.get((*process, source.member), 0) :]
 
     def waiting(self, core: Collection[str]) -> Iterator[str]:
         """In words: events within a core of members that have not arrived yet."""
@@ -175,6 +178,7 @@ class BroadcastsChecker:
         """In a run without faults, every event must arrive within `CALM_BOUND`."""
         if not calm:
             return
+        self._report.checks["heard"] += sum(map(len, self._said.values()))
         for host, origin, number, said in self.owed():
             if now - said.at > CALM_BOUND:
                 detail = f"number {number} of {origin}, sent {(now - said.at) / SECOND:.1f} s ago"
@@ -216,12 +220,13 @@ class QueriesChecker:
         source = self._process(asked.id.asker, asked.id.boot)
         query = None if source is None else self._asked.get((*source, asked.id.number))
         if query is not None:
-            query.given[host.name] = answer, now
+            query.given[host.member] = answer, now
 
     def answered(self, host: Host, effect: QueryAnswered, now: int) -> None:
         """An answer is delivered to the user that asked."""
         query = self._asked[host.index, host.boots, effect.query]
         words = f"query {effect.query}, answered by {effect.responder} with {effect.payload!r}"
+        self._report.checked("answered")
         if query.over:
             self._report("answered", host.name, now, f"{words}, after its end")
         if effect.responder in query.answers:
@@ -235,6 +240,7 @@ class QueriesChecker:
         """A user is told that a query has ended."""
         query = self._asked[host.index, host.boots, effect.query]
         words, clock = f"query {effect.query}", host.clocks.monotonic()
+        self._report.checked("over")
         if query.over:
             self._report("over", host.name, now, f"{words} ended twice")
         query.over = True

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from hashlib import blake2b
+from itertools import filterfalse
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext
@@ -75,6 +76,7 @@ class CoordinationChecker:
         """A candidate begins to lead, with a new term."""
         term, name = candidacy.term, candidacy.name
         assert term is not None
+        self._report.checked("one-term", "agreed")
         for earlier, claim in self._given.get(name, ()):
             if term == earlier:
                 self._report("one-term", host.name, now, f"{term} of {name!r} was given before")
@@ -91,11 +93,13 @@ class CoordinationChecker:
 
     def look(self, host: Host, peer: Peer, now: int) -> None:
         """Check that a process sees only entries and owners that it takes to run."""
-        owner = peer._membership.get(peer.ownership.owner(KEYS[0]) or host.name)
+        owner = peer._membership.get(peer.ownership.owner(KEYS[0]) or host.member)
+        self._report.checked("owned")
         if owner is None or not (owner.state.running or peer.phase != "running"):
             self._report("owned", host.name, now, f"{owner} is the owner of {KEYS[0]!r}")
         for topic in list(peer.presences._topics):
             for key, member, entry, _ in peer.presences.held(topic):
+                self._report.checked("present")
                 claim = peer._membership.get(member)
                 process = self._boots.get(key.partition("/")[0])
                 runs = claim is not None and claim.state.running
@@ -130,7 +134,7 @@ class CoordinationChecker:
         for host in hosts:
             for name, held in self.candidacies.get((host.index, host.boots), {}).items():
                 if not held.over:
-                    leading.setdefault(name, []).extend([host.name] if held.leads else [])
+                    leading.setdefault(name, []).extend([host.member] if held.leads else [])
         for name, leaders in sorted(leading.items()):
             if len(leaders) != 1:
                 yield f"{hosts[0].name} and others have the leaders {leaders} of {name}"
@@ -146,21 +150,33 @@ class ServicesChecker:
     def __init__(self, hosts: Sequence[Host], report: Report) -> None:
         self._hosts = hosts
         self._report = report
-        self._of: dict[int, str] = {}
+        self._of: dict[int, Host] = {}
         """The node of each registration, by its number."""
         self._over: dict[int, int] = {}
         """The boot in which a registration was replaced or withdrawn."""
-        self.vague = False
-        """Whether nothing can be said of services any more. A node started from a copy of a disk:
-        two may have the same id then, and the same services."""
+        self._directory_of: dict[int, object] = {}
+        """The data directory in which each registration was made."""
+        self._moved: set[object] = set()
+        """The data directories that were copied, or moved to another node."""
 
     # Called as the run goes.
+
+    def moved(self, *directories: object) -> None:
+        """Record that these data directories were copied, or moved to another node."""
+        self._moved.update(directories)
+
+    def _is_exempt(self, number: int) -> bool:
+        """Return whether a registration may have gone to another member with its directory."""
+        is_exempt = self._directory_of.get(number) in self._moved
+        if is_exempt:
+            self._report.exempt("the registration was copied or moved")
+        return is_exempt
 
     def offers(self, host: Host, peer: Peer, name: str) -> Record:
         """The user of a node registers an instance: its record."""
         self.withdraws(host, peer, name)
         number = len(self._of) + 1
-        self._of[number] = host.name
+        self._of[number], self._directory_of[number] = host, host.disk.identity
         return Record(name, number, "", [], {}, 1, None, [], {})
 
     def withdraws(self, host: Host, peer: Peer, name: str) -> bool:
@@ -172,14 +188,20 @@ class ServicesChecker:
 
     def look(self, host: Host, peer: Peer, now: int) -> None:
         """Check all instances that a process finds."""
-        for name in () if self.vague else peer.services.names():
+        for name in peer.services.names():
             for _, record, member, _ in peer.services.found(name):
+                if self._is_exempt(record.port):
+                    continue
+                self._report.checked("offered")
                 seen = peer.services.member(member)
-                owner = self._of.get(record.port, member)  # tests write records of their own
-                if seen is None or seen.state == "left" or owner != member:
-                    detail = f"{record.port} of {name!r} is one of {owner}, and not of {member}"
+                owner = self._of.get(record.port)  # None for the records that tests write
+                is_foreign = owner is not None and not member.startswith(
+                    owner.hostname or owner.name
+                )
+                if seen is None or seen.state == "left" or is_foreign:
+                    detail = f"{record.port} of {name!r} is listed for {member}"
                     self._report("offered", host.name, now, detail)
-                if member == host.name and self._over.get(record.port) == host.boots:
+                if member == host.member and self._over.get(record.port) == host.boots:
                     self._report("offered", host.name, now, f"{record.port} of {name!r} is back")
 
     # Called on demand.
@@ -187,24 +209,26 @@ class ServicesChecker:
     def waiting(self, core: Collection[str]) -> Iterator[str]:
         """In words: what the members of a core do not agree about yet."""
         peers = {
-            host.name: host.peer
+            host.member: host.peer
             for host in self._hosts
-            if host.name in core and host.running and host.peer is not None and not self.vague
+            if host.name in core and host.running and host.peer is not None
         }
-        wanted = sorted(r.port for peer in peers.values() for r in peer.services.own().values())
+        own = (r.port for peer in peers.values() for r in peer.services.own().values())
+        wanted = sorted(filterfalse(self._is_exempt, own))
         for name, peer in peers.items():
             services = peer.services
             found = [each for service in services.names() for each in services.found(service)]
-            seen = sorted(record.port for _, record, member, _ in found if member in peers)
+            ports = (record.port for _, record, member, _ in found if member in peers)
+            seen = sorted(filterfalse(self._is_exempt, ports))
             if seen != wanted:
                 yield f"{name} finds the registrations {seen}, and there are {wanted}"
 
 
-LENGTH = 2 * SECOND
-"""The length of the windows of simulated limits."""
+Limit = tuple[str, int]
+"""The name of a rate limit, and the length of its windows."""
 
 RATE = 10
-"""How often something may happen in each."""
+"""The number of hits that every simulated limit admits in a window."""
 
 
 def key_of(name: str) -> bytes:
@@ -225,24 +249,31 @@ class LimitsChecker:
 
     def __init__(self, report: Report) -> None:
         self._report = report
-        self._exact: Counter[tuple[str, int]] = Counter()
+        self._exact: Counter[tuple[Limit, int]] = Counter()
         """What exact limits let through, by name and window."""
-        self._near: dict[tuple[str, int], list[Admitted]] = {}
+        self._near: dict[tuple[Limit, int], list[Admitted]] = {}
         """What other limits let through, by name and window."""
 
-    def admitted_exactly(self, host: Host, peer: Peer, name: str, n: int, now: int) -> None:
+    def admitted_exactly(self, host: Host, peer: Peer, limit: Limit, n: int, now: int) -> None:
         """An exact limit let something through."""
-        window = peer.store.clock.wall() // LENGTH
-        self._exact[name, window] += n
-        if self._exact[name, window] > RATE:
-            detail = f"{self._exact[name, window]} uses of {name!r} in window {window}, not {RATE}"
+        name, length = limit
+        window = peer.store.clock.wall() // length
+        self._exact[limit, window] += n
+        self._report.checked("limited")
+        if self._exact[limit, window] > RATE:
+            detail = f"{self._exact[limit, window]} uses of {name!r} in window {window}, not {RATE}"
             self._report("limited", host.name, now, detail)
 
-    def admitted(self, host: Host, peer: Peer, name: str, n: int, now: int, *, calm: bool) -> None:
+    def admitted(
+        self, host: Host, peer: Peer, limit: Limit, n: int, now: int, *, calm: bool
+    ) -> None:
         """A limit let something through. In a calm run it knows what others did a second ago."""
-        process = host.index, host.boots
-        earlier = self._near.setdefault((name, peer.store.clock.wall() // LENGTH), [])
+        process, (name, length) = (host.index, host.boots), limit
+        earlier = self._near.setdefault((limit, peer.store.clock.wall() // length), [])
         known = sum([e.n for e in earlier if e.process == process or e.at < now - SECOND])
-        if calm and peer.readiness.ready and known + n > RATE:
-            self._report("near", host.name, now, f"{n} uses of {name!r} after {known}, not {RATE}")
+        if calm and peer.readiness.ready:
+            self._report.checked("near")
+            if known + n > RATE:
+                detail = f"{n} uses of {name!r} after {known}, not {RATE}"
+                self._report("near", host.name, now, detail)
         earlier.append(Admitted(now, process, n))

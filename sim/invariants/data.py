@@ -14,32 +14,27 @@ one place to another, so what a reader sees there adds up to zero at every momen
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext, LWWMap, PNCounter, Store
 from coterie.crdt.context import Dot
-from coterie.crdt.expiry import TENTH
+from coterie.crdt.expiry import TENTH, lasting
 from coterie.crdt.fragment import Entry, Write, union
 from coterie.crdt.store import parse_key
-from coterie.crdt.values import ENDING
+from coterie.crdt.values import DELETED, ENDING
 from coterie.gossip import Peer
-from coterie.gossip.common_clock import STEP
+from coterie.sim.invariants.exemptions import DURABLE_AFTER, Exemptions, Origin
+from coterie.sim.invariants.lanes import LanesChecker
 from coterie.sim.invariants.promises import Report
 from coterie.sim.invariants.sealing import SealingChecker
-from coterie.sim.invariants.sums import SumsChecker
+from coterie.sim.machine.clocks import EPOCH
 from coterie.sim.machine.event_queue import SECOND
 from coterie.sim.machine.host import Host
-from coterie.sim.value_paths import same
-
-SAFE_AFTER = SECOND
-"""Limit on the time until a change that a member has seen is safe on its disk."""
-
-LONG = 3600 * SECOND
-"""A member that is forgotten sooner may return within a run. Then what it counted before a reset
-that it missed counts again, and an entry may be back for some seconds: `docs/guarantees.md`."""
+from coterie.sim.oracle.checker import Oracle
+from coterie.sim.value_paths import Place, same
 
 DENSE = 64
 """Contexts of fewer events are all compared; of larger ones every second, from twice as many on
@@ -58,6 +53,7 @@ class Happened(NamedTuple):
     """Its position among the events of its key, in the order of time."""
     until: int | None
     """The virtual time until which the write lives, if it has an end."""
+    origin: Origin
 
 
 @dataclass(slots=True)
@@ -87,26 +83,23 @@ class Replica:
 class DataChecker:
     """Checks the store of every process."""
 
-    def __init__(self, sealing: SealingChecker, report: Report) -> None:
+    def __init__(
+        self, sealing: SealingChecker, exemptions: Exemptions, oracle: Oracle, report: Report
+    ) -> None:
         self._sealing = sealing
+        self._exemptions = exemptions
         self._report = report
         self._events: dict[Dot, Happened] = {}
         self._by_key: dict[bytes, list[Dot]] = {}
         self._names: dict[str, str] = {}  # by replica: its host and boot, in words
         self._replicas: dict[int, Replica] = {}
         self._unsafe: dict[int, None] = {}
-        self._by_context: dict[bytes, tuple[str, str]] = {}
+        self._by_context: dict[bytes, tuple[str, str, dict[bytes, Entry]]] = {}
         self._by_digest: dict[str, tuple[bytes, str]] = {}
-        self._latest = 0
-        """The latest time that the wall clock of a process has shown."""
-        self.forgets = False
-        """Whether a member was made to leave, which is forgotten too."""
-        self.drifts = False
-        """Whether clocks ran too fast or too slow. Members compare them only now and then."""
-        self.slack = 2 * STEP
-        """How much sooner than on time a write may end."""
-        self.sums = SumsChecker(report)
-        self.batches = BatchesChecker(report)
+        self.damaged: set[bytes] = set()
+        """The keys that a process lost from its memory."""
+        self._lanes = LanesChecker(exemptions, report)
+        self.batches = BatchesChecker(oracle, report)
 
     # Called when something happens to a process.
 
@@ -121,10 +114,10 @@ class DataChecker:
         replica.touched.update(dict.fromkeys([*self._by_key, *store.entries]))
         self._replicas[host.index] = replica
         store.on_change = replica.touched.setdefault
-        if before is not None and host.index not in self._unsafe:
+        if before is not None and host.index not in self._unsafe and not host.diskless:
             replica.told = before.told
             self._survived(host, before, store.context, now)
-        if host.disk.health.sync * SECOND <= SAFE_AFTER:
+        if host.disk.health.sync * SECOND <= DURABLE_AFTER:
             self._unsafe.pop(host.index, None)
         self.stepped(host, peer, now)
 
@@ -133,8 +126,6 @@ class DataChecker:
         replica = self._replicas.get(host.index)
         if replica is not None:
             replica.ended = now
-            others = [other.store.context for other in self._replicas.values() if not other.ended]
-            self.sums.crashed(replica.store.replica, union(*others))
 
     def unsafe(self, host: Host) -> None:
         """The next crash of this host may lose data: its disk was exchanged, or has faults."""
@@ -147,9 +138,10 @@ class DataChecker:
         self._unsafe = {pair.get(index, index): None for index in self._unsafe}
 
     def _survived(self, host: Host, before: Replica, found: CausalContext, now: int) -> None:
-        limit = (now if before.ended is None else before.ended) - SAFE_AFTER
+        limit = (now if before.ended is None else before.ended) - DURABLE_AFTER
         safe = [context for at, context in before.seen if at <= limit]
         lost = [*safe[-1].beyond(found)] if safe else []
+        self._report.checked("durable")
         if lost:
             self._report("durable", host.name, now, f"after a crash it lacks {self.words(lost)}")
 
@@ -165,7 +157,10 @@ class DataChecker:
             write = next((w for w in store.entries.get(key, ()) if w[1:3] == dot), None)
             seen = union(store.context, store.ahead(key))
             dots = self._by_key.setdefault(key, [])
-            event = Happened(key, write, seen, len(dots), _end_of(write, store, now))
+            origin = self._exemptions.origin(host, dot, now)
+            event = Happened(key, write, seen, len(dots), _end_of(write, store, now), origin)
+            self._exemptions.updates += 1
+            self._report.checked("one-dot")
             if self._events.setdefault(dot, event) is not event:
                 self._report("one-dot", host.name, now, f"{self.word(dot)} exists twice")
                 continue
@@ -173,14 +168,13 @@ class DataChecker:
             self._sealing.mark(parse_key(key)[0])
             if write is not None:
                 self._sealing.mark(write[3])
-                self.sums.inherited(peer, key, counter)
+                self._lanes.wrote(store, key, origin)
 
     # Comparing a store with the model.
 
     def stepped(self, host: Host, peer: Peer, now: int) -> None:
         """Check the keys that changed in the last step of a process."""
         replica, store = self._replicas[host.index], peer.store
-        self._latest = max(self._latest, host.clocks.wall())
         dropped = [key for key in replica.hidden if key not in store.entries]
         replica.touched.update(dict.fromkeys(dropped))
         replica.hidden = dict(store.ends.hidden)
@@ -192,20 +186,16 @@ class DataChecker:
         self._look_at_all(host, replica, context, now)
         replica.version = store.version
         replica.seen.append((now, context))
-        while len(replica.seen) > 1 and replica.seen[1][0] <= now - SAFE_AFTER:
+        while len(replica.seen) > 1 and replica.seen[1][0] <= now - DURABLE_AFTER:
             replica.seen.popleft()
         self.batches.look(host, peer, now)
-        if self.forgets or peer._timing.reap_after < LONG:
-            return
         events = sum(high - low + 1 for _, low, high in context.spans())
-        if store.comparer.repaired:
-            return
-        if events % (1 + events // DENSE) == 0 and not _has_more(store):
+        if events % (1 + events // DENSE) == 0 and not is_syncing(store):
             self._compare(host, peer, context, now)
-            self.sums.look(host, peer, context, now)
 
     def _look_at_all(self, host: Host, replica: Replica, context: CausalContext, now: int) -> None:
         """Check every touched key."""
+        self._report.checked("grows")
         if not context.covers(replica.context):
             lost = self.words([*replica.context.beyond(context)])
             self._report("grows", host.name, now, f"the causal context has lost {lost}")
@@ -220,6 +210,7 @@ class DataChecker:
         """Check the writes under a key, and those that are no longer there."""
         before = replica.live.get(key, ())
         entry = replica.live[key] = replica.store.entries.get(key, ())
+        self._report.checked("authored", "gone", "kept")
         for write in entry:
             dot = write[1], write[2]
             event = self._events.get(dot)
@@ -228,13 +219,14 @@ class DataChecker:
             elif event.key != key or not same(event.write, write):
                 detail = f"{self.word(dot)} is {write!r:.60} here, and was {event.write!r:.60}"
                 self._report("one-dot", host.name, now, detail)
-            elif replica.store.comparer.repaired:
-                continue  # what was removed may be back
-            elif write not in before and dot in replica.context and dot not in dots_of(before):
-                self._report("gone", host.name, now, f"{self.word(dot)}, deleted here, came back")
             elif (killer := self._killer(event, dot, context)) is not None:
                 detail = f"{self.word(dot)} lives, though {self.word(killer)} replaced it"
-                self._report("gone", host.name, now, detail)
+                if not self._is_exempt(key, now):
+                    self._report("gone", host.name, now, detail)
+            elif dot in replica.context and dot not in dots_of(before):
+                detail = f"{self.word(dot)}, deleted here, came back"
+                if not self._is_exempt(key, now):
+                    self._report("gone", host.name, now, detail)
         ahead = replica.store.ahead(key)
         known = union(context, ahead) if ahead else context
         told = union(known, replica.told) if replica.told else known
@@ -248,8 +240,40 @@ class DataChecker:
             if dot in replica.store._floor and not kind.visible((event.write,)):
                 continue  # a tombstone that went when all had seen it
             if self._killer(event, dot, told) is None and self._shows(replica, key, known, now):
+                has_ttl = event.until is not None
+                if self._is_exempt(key, now) or (
+                    has_ttl and self._exemptions.most_clocks_were_wrong()
+                ):
+                    continue
                 detail = f"{self.word(dot)} was seen, nothing replaced it, and it is not there"
                 self._report("kept", host.name, now, detail)
+
+    def _is_exempt(self, key: bytes, now: int) -> bool:
+        """Return whether members may disagree about a key until they have repaired it."""
+        if key in self.damaged:
+            self._report.exempt("the entry was damaged in memory")
+            return True
+        writes = [(self._events[dot], dot) for dot in self._by_key.get(key, ())]
+        return any(
+            self._exemptions.outlived_tombstone(put.origin, delete.origin, now)
+            for delete, deleted in writes
+            if delete.write is not None and delete.write[3] is DELETED
+            for put, written in writes
+            if put.write is not None and written not in delete.seen and deleted not in put.seen
+        )
+
+    def may_differ(self, store: Store, other: Store, now: int) -> bool:
+        """Return whether two stores that have seen the same updates differ only in exempt keys."""
+        return self._differs_in_exempt_keys(store, other.entries, now)
+
+    def _differs_in_exempt_keys(self, store: Store, other: Mapping[bytes, Entry], now: int) -> bool:
+        def visible(entries: Mapping[bytes, Entry], key: bytes) -> Entry:
+            entry = lasting(entries.get(key, ()))
+            return entry if entry and store.schema.leaf_type(key).visible(entry) else ()
+
+        keys = sorted({*store.entries, *other})
+        differing = [k for k in keys if not same(visible(store.entries, k), visible(other, k))]
+        return bool(differing) and all(self._is_exempt(key, now) for key in differing)
 
     def _shows(self, replica: Replica, key: bytes, context: CausalContext, now: int) -> bool:
         """Whether a reader would see a leaf with all writes that live. A leaf that none sees goes
@@ -268,11 +292,7 @@ class DataChecker:
 
     def _is_over(self, event: Happened, now: int) -> bool:
         """Whether the time to live of a write has passed, whatever clocks show."""
-        if event.until is None or event.write is None:
-            return False
-        if self.drifts:
-            return bool(event.write[3].end * TENTH <= self._latest)
-        return event.until <= now + self.slack
+        return event.until is not None and event.until <= now + self._exemptions.slack
 
     def _arrived(self, replica: Replica, key: bytes, context: CausalContext) -> list[Dot]:
         """The events of a key that entered the context since the key was last checked."""
@@ -295,8 +315,11 @@ class DataChecker:
         """Equal contexts must have equal digests, and the reverse, at any times in the run."""
         seen = blake2b(repr([*context.spans()]).encode(), digest_size=16).digest()
         digest = peer.digest()
-        expected, other = self._by_context.setdefault(seen, (digest, host.name))
-        if digest != expected:
+        if seen not in self._by_context:
+            self._by_context[seen] = digest, host.name, dict(peer.store.entries)
+        expected, other, entries = self._by_context[seen]
+        self._report.checked("equal-state", "digest")
+        if digest != expected and not self._differs_in_exempt_keys(peer.store, entries, now):
             detail = f"digest {digest}, but {expected} at {other} with the same causal context"
             self._report("equal-state", host.name, now, detail)
         same, other = self._by_digest.setdefault(digest, (seen, host.name))
@@ -307,13 +330,9 @@ class DataChecker:
     def examine(self, host: Host, peer: Peer, now: int) -> None:
         """Check all keys, changed or not."""
         replica = self._replicas.get(host.index)
-        self._latest = max(self._latest, host.clocks.wall())
         if replica is not None and replica.store is peer.store and not host.paused:
             replica.touched.update(dict.fromkeys([*self._by_key, *peer.store.entries]))
             self._look_at_all(host, replica, peer.store.context.copy(), now)
-            known = not self.forgets and peer._timing.reap_after >= LONG
-            if known and not peer.store.comparer.repaired and not _has_more(peer.store):
-                self.sums.look(host, peer, replica.context, now)
 
     def held(self, host: Host, peer: Peer, hosts: Sequence[Host], now: int) -> None:
         """Check which changes a process believes others to hold: each other that is still in the
@@ -321,11 +340,13 @@ class DataChecker:
         """
         seen = peer._replication._seen
         for other in hosts if seen else ():
-            context, there = seen.get(other.name), other.peer
-            known = peer._membership.get(other.name)
+            context, there = seen.get(other.member), other.peer
+            known = peer._membership.get(other.member)
             if context is None or known is None or there is None:
                 continue
-            if known.epoch == there._membership.me.epoch:
+            me = there._membership.me
+            if (known.epoch, known.key) == (me.epoch, me.key):
+                self._report.checked("held")
                 lacks = [*context.beyond(there.store.context)]
                 if lacks:
                     detail = f"it counts {other.name} as holding {self.words(lacks)}"
@@ -355,7 +376,7 @@ def dots_of(entry: Entry) -> list[Dot]:
     return [(write[1], write[2]) for write in entry]
 
 
-def _has_more(store: Store) -> bool:
+def is_syncing(store: Store) -> bool:
     """Whether a store has leaves of which its context does not tell yet: it compares all keys, or
     was interrupted in that by a crash.
     """
@@ -383,7 +404,8 @@ class Made(NamedTuple):
 class BatchesChecker:
     """Checks every member that is ready."""
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, oracle: Oracle, report: Report) -> None:
+        self._oracle = oracle
         self._report = report
         self._made: list[Made] = []
         self._open: dict[tuple[int, int], tuple[int, list[Made]]] = {}
@@ -408,13 +430,14 @@ class BatchesChecker:
 
     def look(self, host: Host, peer: Peer, now: int) -> None:
         """Check what a member shows of each batch."""
-        if not self._made or not peer.readiness.ready or peer.store.comparer.repaired:
+        if not self._made or not peer.readiness.ready:
             return
         store, process = peer.store, (host.index, host.boots)
         if process in self._cut_off:
             return
         known, waiting = self._open.get(process, (0, []))
         left = []
+        self._report.checked("whole")
         for batch in (*waiting, *self._made[known:]):
             seen = sum(dot in store.context or dot in store.ahead(key) for dot, key in batch.events)
             if 0 < seen < len(batch.events) and peer.readiness.reason and not known:
@@ -435,13 +458,18 @@ class BatchesChecker:
             ledger[LEDGER] = peer.open_value(LEDGER, LWWMap)
         total = sum(account.value for account in accounts.values())
         noted = sum(ledger[LEDGER].values())
-        if total or noted:
+        places = (Place(PNCounter.NAME, name) for name in accounts)
+        if noted or (total and not any(map(self._oracle.may_have_lost_increments, places))):
             detail = f"what was moved adds up to {total}, and to {noted} in the ledger"
             self._report("whole", host.name, now, detail)
 
 
 def _end_of(write: Write | None, store: Store, now: int) -> int | None:
-    """The virtual time at which a write of this moment ends; None when it does not."""
+    """Return the earliest virtual time at which a write of this moment may expire, if it does.
+
+    A writer whose clock is behind assigns too early an expiry. It writes the entry again when it
+    learns the cluster time, and the oracle checks that.
+    """
     if write is None or type(write[3]) not in ENDING:
         return None
-    return now + int(write[3].end * TENTH) - store.clock.present()
+    return int(write[3].end * TENTH) - max(store.clock.present() - now, EPOCH)

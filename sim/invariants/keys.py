@@ -27,8 +27,9 @@ class KeysChecker:
         out = expelled(ring)
         if not out:
             return
+        self._report.checked("expelled")
         for claim in peer._membership.claims():
-            if claim.state.running and member_id(claim.key) in out and claim.name != host.name:
+            if claim.state.running and member_id(claim.key) in out and claim.name != host.member:
                 self._report("expelled", host.name, now, f"{claim.name} is listed as running")
         if ring.closed:
             return  # a secret alone lets nobody in

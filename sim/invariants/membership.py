@@ -77,7 +77,10 @@ class MembersChecker:
 
     def ended(self, host: Host, now: int) -> None:
         """A process ended."""
-        self._down[host.name] = now
+        if all(
+            other is host or other.member != host.member or not other.peer for other in self._hosts
+        ):
+            self._down[host.member] = now
 
     def stepped(self, host: Host, peer: Peer, now: int, clock: int) -> bool:
         """A process handled a datagram, a timer or a call; `clock` is its own monotonic time. True
@@ -86,7 +89,6 @@ class MembersChecker:
         observer = self._observers.get(host.index)
         if observer is None or observer.boot != host.boots:
             observer = self._observers[host.index] = Observer(host.boots, began=clock)
-            self._down.pop(host.name, None)
         membership, timing = peer._membership, peer._timing
         if observer.me is not membership.me:
             self._spoke(host, observer, membership.me, now)
@@ -106,6 +108,7 @@ class MembersChecker:
             observer.version = membership.version
             for claim in membership.claims():
                 self._believes(host, peer, observer, claim, now)
+        self._report.checked("bounded")
         for detail in excess(host, peer, len(self._hosts)):
             self._report("bounded", host.name, now, detail)
         return True
@@ -120,14 +123,15 @@ class MembersChecker:
         """A process waits for others no longer: it has heard of all that it called, or met one that
         did not wait, or its time is up.
         """
+        self._report.checked("met")
         known, reconnect = peer._membership.get, peer._reconnect
-        if waited < SILENT_AFTER and not any(known(name) for name in self._met - {host.name}):
+        if waited < SILENT_AFTER and not any(known(name) for name in self._met - {host.member}):
             heard = peer._membership.addresses() | reconnect._answers.keys()
             for address, name in reconnect._joins.items():
                 if address not in heard and known(name) is None:
                     detail = f"{waited / SECOND:.3f} s after its start, without {address}"
                     self._report("met", host.name, now, detail)
-        self._met.add(host.name)
+        self._met.add(host.member)
 
     def _stood_still(self, observer: Observer) -> None:
         """A process was paused or slow: its time to detect crashes starts again."""
@@ -137,6 +141,7 @@ class MembersChecker:
     def _spoke(self, host: Host, observer: Observer, me: Claim, now: int) -> None:
         """A member changed the claim about itself."""
         before, observer.me = observer.me, me
+        self._down.pop(me.name, None)
         if before is not None and _order(me) < _order(before):
             detail = f"{host.name} announces {_words(_order(me))} after {_words(_order(before))}"
             self._report("forward", host.name, now, detail)
@@ -152,6 +157,7 @@ class MembersChecker:
         order = _order(claim)
         belief = observer.beliefs.get(claim.name)
         if belief is None or belief.order != order:
+            self._report.checked("precedence", "no-return", "own-word")
             if belief is not None and order < belief.order and not _forgotten(peer, claim, belief):
                 self._back(host, claim, belief, now)
             observer.beliefs[claim.name] = belief = Belief(order, claim.key)
@@ -162,6 +168,7 @@ class MembersChecker:
         if down is None or not claim.state.running or peer.phase != "running":
             belief.wrong = None
         elif belief.wrong is None:
+            self._report.checked("complete")
             belief.wrong = observer.stepped
         elif observer.stepped - belief.wrong > self._bound(peer, observer, claim.state):
             state, seconds = claim.state.name.lower(), (now - down) / SECOND
@@ -256,6 +263,7 @@ class RecordsChecker:
         said = self._said.get((claim.name, claim.epoch, claim.incarnation))
         if said is None:
             return  # never announced: `MembersChecker` reports that
+        self._report.checked("own-record", *["attributed"] * bool(claim.accuser))
         if _record(claim) not in said:
             tags = claim.tags_hash.hex() or dict(claim.tags)
             detail = f"{claim.name} at {claim.address} with the tags {tags}"
@@ -273,7 +281,7 @@ class RecordsChecker:
 
     def waiting(self, core: Collection[str]) -> Iterator[str]:
         """In words: tags within a core of members that are out of date."""
-        peers = {host.name: host.peer for host in self._hosts if host.peer and host.name in core}
+        peers = {host.member: host.peer for host in self._hosts if host.peer and host.name in core}
         for name, peer in peers.items():
             for member in peer.members():
                 about = peers.get(member.name)

@@ -102,6 +102,7 @@ class NewsChecker:
             return
         told = self._told[host.index]
         last = told.last.get(member.name)
+        self._report.checked("told")
         if member.state not in SAYS[type(event)] or not _follows(event, last, claim):
             before = f"after {last.member.state}" if last else "not reported before"
             detail = f"{type(event).__name__} of {member.name}, {member.state}, {before}"
@@ -126,6 +127,7 @@ class NewsChecker:
                 self._report("told", host.name, now, detail)
         for name in [name for name in told.last if name not in members]:
             last = told.last.pop(name)
+            self._report.checked("listed")
             listed = told.clock - last.at
             if last.member.state in THERE or listed < peer._timing.reap_after:
                 detail = f"{name}, {last.member.state}, was dropped after {listed / SECOND:.1f} s"

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Mapping
 from typing import NamedTuple
 
 
@@ -22,8 +23,30 @@ class Broken(NamedTuple):
     detail: str
 
 
-Report = Callable[[str, str, int, str], None]
-"""Called by a checker for each violation: the name of the invariant, and the rest of a `Broken`."""
+class Report:
+    """Collects violations, and counts how often each invariant was checked or waived."""
+
+    def __init__(self) -> None:
+        self.broken: list[Broken] = []
+        """The violations so far, each invariant once per node."""
+        self._known: set[tuple[str, str]] = set()
+        self.checks: Counter[str] = Counter()
+        self.exemptions: Counter[str] = Counter()
+
+    def __call__(self, invariant: str, node: str, at: int, detail: str) -> None:
+        """Record a violation of the invariant of this name."""
+        if (invariant, node) not in self._known:
+            self._known.add((invariant, node))
+            self.broken.append(Broken(invariant_of(invariant), node, at, detail))
+
+    def checked(self, *invariants: str) -> None:
+        """Count one check of each of these invariants."""
+        for name in invariants:
+            self.checks[name] += 1
+
+    def exempt(self, reason: str) -> None:
+        """Count one write or value to which an exception in `docs/guarantees.md` applied."""
+        self.exemptions[reason] += 1
 
 
 class StuckError(Exception):
@@ -68,6 +91,10 @@ WORDS: Mapping[str, str] = {
     "kept": "a write that was seen lives until a change that had seen it replaces it",
     "gone": "a write that was replaced or removed does not come back",
     "exact": "a counter is the sum of the changes that the member has seen since its last reset",
+    "one-writer": "a process increments in a counter lane only after all earlier increments there",
+    "winner": "a map key or register has the latest value that was not deleted and has not expired",
+    "elements": "a set, flag or multi-value register has exactly the writes that no removal saw",
+    "rights": "when all members are back, the rights of a bounded counter add up to its value",
     "overdrawn": "all members together never take more from a bounded counter than was added to it",
     "whole": "a ready member shows all changes of a batch, or none",
     "own-write": "users read their own writes",
@@ -107,12 +134,6 @@ WORDS: Mapping[str, str] = {
     "expelled": "an expelled member has no valid secret, and is not listed as running",
 }
 """Every invariant that is checked: its name, and the sentence for users."""
-
-STORED = frozenset(
-    "sound own-word own-record equal-state digest grows one-dot authored kept "
-    "gone exact overdrawn whole own-write durable confirmed found".split()
-)
-"""Those that a record altered on a disk can break."""
 
 
 def invariant_of(name: str) -> Invariant:

@@ -50,6 +50,7 @@ class ReplaysChecker:
             if peer._drops.total() == before["drops"]:
                 self._receivers[datagram] = host.index, True
             return
+        self._report.checked("replay")
         sent = [len(e.datagram) for e in peer._outbox.effects if isinstance(e, Transmit)]
         most = len(datagram) if datagram[:1] == CALL else 0
         after = state_of(peer)

@@ -60,6 +60,9 @@ class SealingChecker:
         if decode_notice(datagram) is None:  # a notice quotes a nonce, and seals nothing
             self._used(nonce_of(datagram), host, now)
         self._sent += 1
+        checks = self._report.checks
+        checks["nonce"] += 1
+        checks["secret"] += len(self._markers)
         if now >= self._begun + WINDOW:
             self._load(host, now, calm=calm)
 
@@ -96,6 +99,7 @@ class SealingChecker:
             return
         process = host.index, host.boots
         handed = self._handed[process] = self._handed.get(process, 0) + 1
+        self._report.checked("sealed")
         dropped = peer.statistics().dropped
         refused = sum(dropped.get(reason, 0) for reason in REFUSED)
         if refused < handed:

@@ -23,6 +23,7 @@ from coterie.gossip import Peer
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.sharding.placement import SHARDS, bits, shard_of
 from coterie.gossip.sharding.requests import ABSENT_OR_FOUND, OWN, Found, Place
+from coterie.sim.invariants.exemptions import Exemptions
 from coterie.sim.invariants.membership import Process
 from coterie.sim.invariants.promises import Report
 from coterie.sim.machine.event_queue import SECOND, nanoseconds
@@ -39,8 +40,9 @@ NOTICED = 2 * SECOND
 LOSS_MAX, DELAY_MAX = 0.1, SECOND // 50
 """Over a worse network, members count as cut off from each other."""
 
+
 SKEW_MAX = SECOND // 20
-"""Where wall clocks differ by more, the later one of two writes is not the one that came later."""
+"""If clocks differ by more, a later write may get an earlier timestamp."""
 
 
 @dataclass(slots=True, eq=False)
@@ -51,6 +53,8 @@ class Write:
     process: Process
     began: int
     deletes: bool
+    timestamps: tuple[int, int] = (0, 0)
+    """The bounds of its timestamp, once it was acknowledged."""
     ended: int | None = None
     """When it was acknowledged."""
     dot: tuple[str, int] = "", 0
@@ -74,8 +78,9 @@ def place_of(key: str) -> Place:
 class ShardingChecker:
     """Checks the entries of sharded maps, and their copies."""
 
-    def __init__(self, hosts: Sequence[Host], report: Report) -> None:
+    def __init__(self, hosts: Sequence[Host], exemptions: Exemptions, report: Report) -> None:
         self._hosts = hosts
+        self._exemptions = exemptions
         self._report = report
         self._writes: dict[str, list[Write]] = {}
         """All of them, by key."""
@@ -85,7 +90,6 @@ class ShardingChecker:
         self._failed_at = 0
         self._since: int | None = None
         """Since when all members have reached each other."""
-        self._skewed = False
         self._at_rest: Collection[str] = ()
         """The members of a core that agrees."""
         self.expelled: set[str] = set()
@@ -102,8 +106,6 @@ class ShardingChecker:
     def look(self, network: Network, now: int) -> None:
         """See which writes all have to find by now, and whether each still has a copy."""
         self._settle(now)
-        walls = [host.clocks.wall() for host in self._hosts]
-        self._skewed = self._skewed or max(walls) - min(walls) > SKEW_MAX
         if not self._together(network):
             self._since = None
         elif self._since is None:
@@ -115,24 +117,26 @@ class ShardingChecker:
                     write.spread |= now - max(write.ended, self._since) >= SPREAD
             if last is not None and not self._places(key, last):
                 last.lost = True
-                if len(self._failed) < last.copies:
-                    self._broken(last, key, now, f"has no copy, and {len(self._failed)} failed")
+                if self._failures < last.copies:
+                    self._broken(last, key, now, f"has no copy, and {self._failures} failed")
 
     def writes(self, host: Host, peer: Peer, key: str, now: int, *, deletes: bool) -> Write:
         """The user of a node writes an entry."""
         self._count += 1
         write = Write(self._count, (host.index, host.boots), now, deletes)
-        write.copies = _wanted(peer, key)
+        write.copies, write.timestamps = _wanted(peer, key), self._timestamps()
         self._writes.setdefault(key, []).append(write)
         return write
 
     def wrote(self, peer: Peer, key: str, write: Write, now: int) -> None:
         """A write was acknowledged."""
         write.ended = now
+        write.timestamps = write.timestamps[0], self._timestamps()[1]
+        self._report.checked("confirmed")
         write.dot = [*peer.sharded._own[place_of(key)[0]]][-1]
         wanted = min(write.copies, _wanted(peer, key))
         write.copies = self._places(key, write)
-        if write.copies + len(self._failed) < wanted:
+        if write.copies + self._failures < wanted:
             self._broken(
                 write, key, now, f"was acknowledged with {write.copies} of {wanted} copies"
             )
@@ -152,6 +156,7 @@ class ShardingChecker:
             return  # out of reach
         number = None if found.value is None else unpack(found.value)
         for write in expected:
+            self._report.checked("found")
             is_own = write.process == (host.index, host.boots)
             if (write.spread or (is_own and found.kind == OWN)) and self._is_older(
                 key, number, write
@@ -201,6 +206,16 @@ class ShardingChecker:
                 if self._is_older(key, number, last):
                     self._report("confirmed", peer.name, now, f"{number} of {key!r}, not {last}")
 
+    @property
+    def _failures(self) -> int:
+        """The number of members that were lost since every shard had its replicas.
+
+        A writer that has not learned of an expulsion still uses the expelled member as a replica.
+        """
+        return len(
+            self._failed | {host.index for host in self._hosts if host.name in self.expelled}
+        )
+
     def _broken(self, write: Write, key: str, now: int, words: str) -> None:
         self._report("confirmed", f"n{write.process[0]}", now, f"{write} of {key!r} {words}")
 
@@ -223,7 +238,7 @@ class ShardingChecker:
             return number
         head = shard.to_bytes(2, "big")
         for host in hosts:
-            if host.peer is None:
+            if host.peer is None and not host.diskless:
                 records = Persistence(host.disk.read(0)).take_shards()
                 with suppress(CrdtError):  # it is damaged
                     number += write.dot in seen_in(records.get(head + CONTEXT, b""))
@@ -233,9 +248,17 @@ class ShardingChecker:
         """Whether what was found is from before a write. Of concurrent ones, any may win."""
         writes = self._writes[key]
         found = [w for w in writes if (w.deletes if number is None else w.number == number)]
-        if self._skewed and (found or last.deletes):
+        if not all(w is not last and w.ended is not None and w.ended < last.began for w in found):
             return False
-        return all(w is not last and w.ended is not None and w.ended < last.began for w in found)
+        if any(w.timestamps[1] > last.timestamps[0] + SKEW_MAX for w in found):
+            self._report.exempt("wrong clocks decided between two writes")
+            return False
+        return True
+
+    def _timestamps(self) -> tuple[int, int]:
+        """Return the bounds of a timestamp that any member assigns now."""
+        ranges = [self._exemptions.timestamp_range(host) for host in self._hosts if host.boots]
+        return min(low for low, _ in ranges), max(high for _, high in ranges)
 
     def _settle(self, now: int) -> None:
         """Forget earlier failures if every shard has its copies again."""
@@ -257,7 +280,7 @@ class ShardingChecker:
         for host in hosts:
             assert host.peer is not None
             for other in hosts:
-                claim = host.peer._membership.get(other.name)
+                claim = host.peer._membership.get(other.member)
                 if other.running and (claim is None or not claim.state.running):
                     return False
         return True

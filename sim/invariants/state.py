@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
+from coterie.crdt import Store
 from coterie.gossip import Peer
-from coterie.sim.invariants.promises import Broken, invariant_of
+from coterie.sim.invariants.promises import Broken, Report, invariant_of
 from coterie.sim.machine.host import Host
 
 ALLOWED = ("refusal unknown", "stale", "own name", "unpaired", "repeated", "not introduced")
 
 
-def examined(hosts: Sequence[Host], now: int, *, intact: bool) -> Iterator[Broken]:
+MayDiffer = Callable[[Store, Store, int], bool]
+"""Tells whether the guarantees allow every difference between two stores, at a given time."""
+
+
+def examined(
+    hosts: Sequence[Host], now: int, report: Report, may_differ: MayDiffer, *, intact: bool
+) -> Iterator[Broken]:
     """The violations in the present state of the nodes; `intact`: no datagram was ever
     corrupted.
     """
     peers = [(host, host.peer) for host in hosts if host.running and host.peer is not None]
     for host, peer in peers:
+        report.checked("sound", "self-alive", *["clean"] * intact)
         for name, detail in (*_unsound(peer), *_unclean(peer, intact=intact)):
             yield Broken(invariant_of(name), host.name, now, detail)
-    for name, host, detail in (*_unequal(peers), *_invented(peers)):
+    for name, host, detail in (*_unequal(peers, may_differ, now), *_invented(peers)):
         yield Broken(invariant_of(name), host.name, now, detail)
 
 
@@ -45,13 +53,15 @@ def _unclean(peer: Peer, *, intact: bool) -> Iterator[tuple[str, str]]:
         yield "clean", f"dropped {dropped}"
 
 
-def _unequal(peers: Sequence[tuple[Host, Peer]]) -> Iterator[tuple[str, Host, str]]:
+def _unequal(
+    peers: Sequence[tuple[Host, Peer]], may_differ: MayDiffer, now: int
+) -> Iterator[tuple[str, Host, str]]:
     """Nodes with equal causal contexts and different digests."""
     first: dict[tuple[object, ...], tuple[Host, str]] = {}
     for host, peer in peers:
         digest = peer.digest()
         other, expected = first.setdefault(tuple(peer.context().spans()), (host, digest))
-        if digest != expected:
+        if digest != expected and not may_differ(peer.store, other.process.store, now):
             yield "equal-state", host, f"digest {digest}, but {expected} at {other.name}"
 
 
@@ -65,12 +75,12 @@ def _invented(peers: Sequence[tuple[Host, Peer]]) -> Iterator[tuple[str, Host, s
         for host, members in views
         for member in members
         # Incarnations start again with each boot, and a table may still show the boot before.
-        if member.name == host.name and host.boots == 1
+        if member.name == host.member and host.boots == 1
     }
     for host, members in views:
         for member in members:
             itself = own.get((member.name, member.id), member)
-            if member.name == host.name and member.state != "alive":
+            if member.name == host.member and member.state != "alive":
                 yield "self-alive", host, f"it considers itself {member.state}"
             if member.incarnation > itself.incarnation:
                 detail = f"{member.name} at {member.incarnation}, itself at {itself.incarnation}"

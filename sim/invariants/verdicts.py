@@ -93,16 +93,18 @@ class VerdictsChecker:
         key, clock = (host.index, host.boots, name), self._pulses[host.index].now
         before, joined = self._last.get(key, ("", 0))
         self._last[key] = event.member.state, clock if isinstance(event, MemberJoined) else joined
+        if isinstance(event, MemberLeft) and claim.accuser:
+            self._report.checked("dismissed")
         if isinstance(event, MemberFailed):
             self._failed(host, peer, claim, now)
-            self.condemned(host.name, claim)
+            self.condemned(host.member, claim)
         elif isinstance(event, MemberLeft) and claim.accuser and before == "alive":
             ring = peer.keys.ring
             if ring.version and member_id(claim.key) not in ring.stay:
                 return  # it was expelled
             detail = f"{claim.accuser} forced {name} to leave"
             self._report("dismissed", host.name, now, detail)
-        elif isinstance(event, MemberSuspected) and claim.accuser == host.name:
+        elif isinstance(event, MemberSuspected) and claim.accuser == host.member:
             self._suspected(host, peer, claim, joined, now)
 
     def _suspected(self, host: Host, peer: Peer, claim: Claim, joined: int, now: int) -> None:
@@ -112,6 +114,7 @@ class VerdictsChecker:
         timing, pulse = peer._timing, self._pulses[host.index]
         if claim.refused:
             return  # its host refused the probe: no time has to pass
+        self._report.checked("past", "awake")
         known = pulse.now - joined
         # Others may send the accuser an accusation that its earlier boot made.
         if host.boots == 1 and known < 4 * timing.probe_timeout_min // 5:
@@ -131,6 +134,7 @@ class VerdictsChecker:
         if timing.verdicts < 2 or not cases or cases[0].outcome != "failed":
             return  # when one verdict suffices, every accuser is believed at once
         case = cases[0]
+        self._report.checked("patient")
         assert case.ended is not None
         accusers, took = dict(case.accusers), case.ended - case.began
         least, most, unsuspected, first = self._sizes(host.index, case.began)
@@ -145,7 +149,7 @@ class VerdictsChecker:
             own = min(shortest, timing.probe_interval)
             if took + ROUNDING >= own and case.ended - first + ROUNDING >= shortest:
                 return
-        if case.verdict != host.name:
+        if case.verdict != host.member:
             self._report("patient", host.name, now, f"{words}, because {case.verdict} said so")
         elif took + ROUNDING < patience(timing, least, len(accusers), unsuspected):
             self._report("patient", host.name, now, f"{words}, too soon for {least} members")
@@ -269,6 +273,7 @@ class DeparturesChecker:
             stood_still = clock - leaving.stepped if clock - leaving.stepped > LATE else 0
             leaving = Leaving(leaving.boot, leaving.until + stood_still, clock)
             self._leaving[host.index] = leaving
+            self._report.checked("departs")
             if clock > leaving.until:
                 late = (clock - leaving.until) / SECOND
                 self._report("departs", host.name, now, f"it should have left {late:.1f} s ago")
@@ -280,6 +285,7 @@ class DeparturesChecker:
         for host, boot in ended.witnesses:
             if host.boots != boot or host.peer is None:
                 continue
+            self._report.checked("soon")
             claim = host.peer._membership.get(ended.name)
             if claim is not None and claim.epoch == ended.epoch and claim.state.running:
                 after = (now - ended.at) / SECOND
@@ -294,7 +300,7 @@ def _settled(peer: Peer | None, running: Sequence[Host]) -> bool:
         return False
     claims = [claim for claim in peer._membership.claims() if claim.state.running]
     alive = all(claim.state is State.ALIVE for claim in claims)
-    return alive and {claim.name for claim in claims} == {host.name for host in running}
+    return alive and {claim.name for claim in claims} == {host.member for host in running}
 
 
 def _known_after(timing: Timing, others: int) -> int:

@@ -26,11 +26,27 @@ class Clocks:
         self._wall = EPOCH  # likewise
         self._drift = 0  # nanoseconds gained per second
         self._since = 0  # when it began to drift like this; what it gained before is in the above
+        self._drifted = 0
 
     @property
     def drifts(self) -> bool:
         """Whether the clocks run faster or slower than virtual time."""
         return self._drift != 0
+
+    @property
+    def elapsed(self) -> int:
+        """The virtual time since the start of the run."""
+        return self._queue.now
+
+    @property
+    def error(self) -> int:
+        """How far the wall clock is ahead of the true time."""
+        return self._wall - EPOCH + (self._drift and self._gain())
+
+    @property
+    def drifted(self) -> int:
+        """The total time that the clocks have gained and lost by drifting."""
+        return self._drifted + abs(self._gain())
 
     def monotonic(self) -> int:
         """The clock that protocols read `now` from. Those of two hosts have no relation."""
@@ -55,6 +71,7 @@ class Clocks:
 
     def set_drift(self, drift: int) -> None:
         """Let both clocks gain that many nanoseconds per second from now on."""
+        self._drifted = self.drifted
         self._monotonic += self._gain()
         self._wall += self._gain()
         self._since = self._queue.now

@@ -3,8 +3,8 @@
 A process that crashes loses no write: the kernel has it and brings it to the disk. A host that
 loses power loses the transactions since the last sync, each as a whole: a real node writes one
 transaction of SQLite per `Persist`, SQLite finds a torn one by its checksum, and that one and all
-later ones count as never written. The records have no checksum of their own, so only the process
-that reads a rotten one can notice it.
+later ones count as never written. A real node also keeps a checksum of all records, so a process
+refuses to start from a disk with a rotten record.
 
 A node stops when its disk refuses a transaction, as the real node does.
 """
@@ -57,8 +57,10 @@ class Health:
 class Snapshot:
     """The content of a disk at one moment, to be put into the same host later, or into another."""
 
-    def __init__(self, records: Mapping[bytes, bytes]) -> None:
+    def __init__(self, records: Mapping[bytes, bytes], source: Disk | None = None) -> None:
         self.records = dict(records)
+        self.identity = object() if source is None else source.identity
+        self.is_damaged = source is not None and source.is_damaged
 
 
 class Disk:
@@ -72,6 +74,22 @@ class Disk:
         self._asked: Counter[str] = Counter()
         self._synced: dict[bytes, bytes] = {}
         self._unsynced: deque[tuple[int, Records]] = deque()
+        self.identity = object()
+        """Identifies the data directory. Copies of a directory share it."""
+        self.is_copy = False
+        """Whether the content is from a snapshot, and no process has started from it yet."""
+        self.is_damaged = False
+        """Whether the checksum of the records is wrong."""
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the disk saves every transaction in the usual time."""
+        return self.health == Health()
+
+    def flush(self) -> None:
+        """Sync all transactions, for a process that waits for the disk."""
+        while self._unsynced:
+            _apply(self._unsynced.popleft()[1], self._synced)
 
     def write(self, records: Records, now: int) -> None:
         """Write one transaction; `DiskFault` when the disk does not save it."""
@@ -109,11 +127,13 @@ class Disk:
         """Put in an empty disk."""
         self._synced.clear()
         self._unsynced.clear()
+        self.identity, self.is_copy, self.is_damaged = object(), False, False
 
     def restore(self, snapshot: Snapshot) -> None:
         """Put in a disk with the content of a snapshot."""
         self.wipe()
         self._synced.update(snapshot.records)
+        self.identity, self.is_copy, self.is_damaged = snapshot.identity, True, snapshot.is_damaged
 
     def rot(self, records: int, now: int) -> list[bytes]:
         """Flip a bit in the values of that many records; returns their keys."""
@@ -126,6 +146,7 @@ class Disk:
             bit = luck.randrange(8 * len(value))
             value[bit // 8] ^= 1 << bit % 8
             self._synced[key] = bytes(value)
+            self.is_damaged = True
         return rotten
 
     def _luck(self, what: str) -> Random:

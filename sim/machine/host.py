@@ -10,6 +10,8 @@ from collections import deque
 from collections.abc import Mapping
 from typing import TypeVar
 
+from coterie.crdt import CrdtError
+from coterie.crdt.limits import Limits
 from coterie.gossip import Address, Peer, Timing, UserEffect
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.sim.errors import SimError
@@ -71,6 +73,14 @@ class Host:
     ) -> None:
         self.index = index
         self.name = f"n{index}"
+        self.member = self.name
+        """The name of its latest process as a member. It differs only with `hostname`."""
+        self.hostname = ""
+        """If set, the member is given no name, and derives one from this."""
+        self.diskless = False
+        self.starts_late = False
+        self.memory_limit = 0
+        self.expected: list[str] | None = None
         self.address = address_of(index)
         uptime = int.from_bytes(derived(seed, self.name, "uptime", size=8)) % (1000 * SECOND)
         self.clocks = Clocks(queue, uptime)
@@ -106,6 +116,7 @@ class Host:
         self.running = False  # for users: false from `leave` on, while the last datagrams go out
         self.departed = False  # whether its last process left, and did not crash
         self.paused = False
+        self.in_step = False  # whether the process handles a datagram or a timer right now
         # Datagrams with their sources, refused ones with None; and their places in the log.
         self.inbox: deque[tuple[bytes, Address | None, int]] = deque()
         self.busy_until: int | None = None  # when a slow process is done with its current event
@@ -122,8 +133,11 @@ class Host:
         self.boots += 1
         self.powered = True
         self.trouble = ""
-        self.peer = Peer(
-            name=self.name,
+        if self.disk.is_damaged and not self.diskless:
+            raise CrdtError("the checksum of the records is wrong")
+        self.peer = peer = Peer(
+            name=self.hostname or self.name,
+            spare_names=bool(self.hostname),
             address=self.address,
             secret=secret,
             wall=self.clocks.wall,
@@ -132,7 +146,12 @@ class Host:
             entropy=stream(seed, self.name, "entropy", self.boots).randbytes,
             timing=self.timing,
             tags={},
-            recovered=self.disk.read(now),
+            expected=self.expected,
+            recovered=None if self.diskless else self.disk.read(now),
         )
+        if self.memory_limit:
+            size = peer.store.hashes.measure
+            peer.store.limits = Limits(full=lambda: "full" * (size() >= self.memory_limit))
+        self.member = peer.name
         self.running = True
-        return self.peer
+        return peer

@@ -16,6 +16,9 @@ from inspect import signature
 from typing import Any
 
 from coterie.crdt import CrdtError, InsufficientRights, OutOfRange
+from coterie.crdt.errors import OverLimit
+from coterie.gossip.member import is_name
+from coterie.sim import maintenance
 from coterie.sim.errors import SimError
 from coterie.sim.handle import Handle
 from coterie.sim.invariants.data import ACCOUNT, LEDGER
@@ -98,7 +101,41 @@ def action(
     return enter
 
 
+SESSIONS = "sessions"
+"""The name of the map that `visit` writes to."""
+
 # Faults of nodes.
+
+
+def _valid_hostname(given: Mapping[str, Any]) -> None:
+    if not is_name(given.get("hostname", "none")):
+        raise SimError(f"hostname must be a valid member name, not {given['hostname']!r}")
+
+
+@action(together=_valid_hostname)
+def configure(
+    sim: Simulation,
+    node: str,
+    diskless: bool = False,
+    hostname: str = "",
+    late: bool = False,
+    memory_limit: int = 0,
+    expects_all: bool = False,
+) -> bool:
+    """Change the settings of a node that has not started yet.
+
+    With `hostname`, the member has no configured name. With `late`, the node does not start until
+    a `restart` step. With `expects_all`, its setting `expected` names all nodes.
+    """
+    host = sim._hosts[node]
+    if host.boots:
+        return False
+    host.diskless |= diskless
+    host.starts_late |= late
+    host.hostname = hostname or host.hostname
+    host.memory_limit = memory_limit or host.memory_limit
+    host.expected = [*sim._hosts] if expects_all else host.expected
+    return True
 
 
 @action()
@@ -158,10 +195,10 @@ def resume(sim: Simulation, node: str) -> bool:
 
 
 @action()
-def leave(sim: Simulation, node: str) -> bool:
+def leave(sim: Simulation, node: str, handover: float = 0.0) -> bool:
     """The member leaves, and its process ends; a paused one goes on first."""
     _if_running(sim[node], Handle.resume)
-    return _if_running(sim[node], Handle.leave)
+    return _if_running(sim[node], lambda handle: handle.leave(handover))
 
 
 @action(drawn=False)
@@ -216,6 +253,12 @@ def rot(sim: Simulation, node: str, records: int = 1) -> bool:
     return sim[node].rot(records) > 0
 
 
+@action()
+def damage(sim: Simulation, node: str, name: str, key: str) -> bool:
+    """Lose one entry of a map from the memory of a process."""
+    return _possible(lambda: maintenance.damage(sim[node], name, key))
+
+
 # Faults of the network.
 
 
@@ -243,9 +286,18 @@ def cut(sim: Simulation, name: str, pairs: list[list[str]], flap: float = 0.0) -
 
 
 @action()
-def sever(sim: Simulation, name: str, shape: str, nodes: list[str], flap: float = 0.0) -> bool:
-    """A cut of one of the `SHAPES`, over these nodes in this order."""
-    sim.cut(SHAPES[shape](nodes), name=name, flap=flap)
+def sever(
+    sim: Simulation,
+    name: str,
+    shape: str,
+    nodes: list[str],
+    flap: float = 0.0,
+    refuses: bool = False,
+) -> bool:
+    """A cut of one of the `SHAPES`, over these nodes in this order; with `refuses`, by a firewall
+    that rejects.
+    """
+    sim.cut(SHAPES[shape](nodes), name=name, flap=flap, refuses=refuses)
     return True
 
 
@@ -303,7 +355,7 @@ def broadcast(
     return any(said)
 
 
-@action("payload only relays think decline", speech=True)
+@action("payload only relays think decline zone", speech=True)
 def query(sim: Simulation, node: str, topic: str, timeout: float, **options: Any) -> bool:
     """A user sends a query to those of all nodes, or `only` of some; after `think` seconds these
     answer, or decline.
@@ -360,9 +412,9 @@ def withdraw(sim: Simulation, node: str, name: str) -> bool:
 
 
 @action(speech=True)
-def stand(sim: Simulation, node: str, name: str) -> bool:
+def stand(sim: Simulation, node: str, name: str, majority: bool = False) -> bool:
     """A member becomes a candidate."""
-    return _possible(lambda: sim[node].stand(name))
+    return _possible(lambda: sim[node].stand(name, majority=majority))
 
 
 @action(speech=True)
@@ -372,9 +424,11 @@ def resign(sim: Simulation, node: str, name: str) -> bool:
 
 
 @action(speech=True)
-def hit(sim: Simulation, node: str, name: str, exact: bool = False, times: int = 1) -> bool:
+def hit(
+    sim: Simulation, node: str, name: str, exact: bool = False, times: int = 1, per: float = 2.0
+) -> bool:
     """A user uses a limit, that many times at once."""
-    return _possible(lambda: sim[node].hit(name, times, exact=exact))
+    return _possible(lambda: sim[node].hit(name, times, exact=exact, per=per))
 
 
 @action(speech=True)
@@ -383,11 +437,33 @@ def sharded(sim: Simulation, node: str, verb: str, key: str) -> bool:
     return _possible(lambda: sim[node].sharded(verb, key))
 
 
+@action(speech=True)
+def invalidate(sim: Simulation, node: str, key: str | None = None) -> bool:
+    """Invalidate one key of a cache at all members, or the whole cache."""
+    return _possible(lambda: maintenance.invalidate(sim[node], key))
+
+
+@action(speech=True)
+def backup(sim: Simulation, node: str, name: str) -> bool:
+    """Make a backup, and keep it under this name."""
+    with suppress(SimError):
+        sim.backups[name] = maintenance.back_up(sim[node])
+        return True
+    return False
+
+
+@action(speech=True)
+def restore(sim: Simulation, node: str, name: str) -> bool:
+    """Merge the backup of this name."""
+    pieces = sim.backups.get(name)
+    return pieces is not None and _possible(lambda: maintenance.restore(sim[node], pieces))
+
+
 def _possible(say: Callable[[], bool]) -> bool:
     """The result of the call; False too when it fails: the node is down, paused or full."""
     try:
         return say()
-    except SimError:
+    except (SimError, OverLimit):
         return False
 
 
@@ -410,7 +486,7 @@ def move(
         return False
     accounts = ACCOUNT + source, ACCOUNT + target
     sim._world.watch.data.batches.moves(*accounts)
-    with suppress(ChangeOfMindError, OutOfRange), handle.batch():
+    with suppress(ChangeOfMindError, OutOfRange, OverLimit), handle.batch():
         handle.counter(accounts[0]).decrement(amount)
         handle.counter(accounts[1]).increment(amount)
         handle.map(LEDGER).update({"in": amount, "out": -amount})
@@ -424,7 +500,7 @@ def drop(sim: Simulation, node: str, name: str) -> bool:
     """A user drops a name."""
     try:
         sim[node].drop(name)
-    except (KeyError, SimError):
+    except (KeyError, SimError, OverLimit):
         return False
     return True
 
@@ -435,8 +511,26 @@ def visit(sim: Simulation, node: str, visitor: str, seconds: float) -> bool:
     handle = sim[node]
     if not handle.running or not seconds:
         return False
-    handle.map("sessions").put(visitor, round(sim.now, 3), ttl=seconds)
-    return True
+    return _possible(lambda: bool(handle.map(SESSIONS).put(visitor, round(sim.now, 3), seconds)))
+
+
+@action(batch=True)
+def erase(sim: Simulation, node: str, name: str, key: str | None = None) -> bool:
+    """Erase a value, or one of its keys."""
+    return _possible(lambda: maintenance.erase(sim[node], name, key))
+
+
+@action(batch=True)
+def undelete(sim: Simulation, node: str, name: str) -> bool:
+    """Write again what the backup of this name has, and the node lacks."""
+    pieces = sim.backups.get(name)
+    return pieces is not None and _possible(lambda: maintenance.undelete(sim[node], pieces))
+
+
+@action(arguments={"seconds": Argument(duration, required=False)}, batch=True)
+def expire(sim: Simulation, node: str, name: str, seconds: float | None = None) -> bool:
+    """Drop a name after `seconds`. Without `seconds`, cancel that."""
+    return _possible(lambda: maintenance.expire(sim[node], name, seconds))
 
 
 # Changes of data.
@@ -520,8 +614,8 @@ def _changed(sim: Simulation, node: str, where: Place, do: str, given: list[Any]
     try:
         value = where.open(sim[node])
         if do == "transfer":
-            known = sim[node].members().get(given[1]) == "alive"
-            if not (known and sim[given[1]].running):  # the rights would go to no process
+            given = [given[0], sim._world.member_of(given[1])]
+            if sim[node].members().get(given[1]) != "alive":
                 return False
     except CrdtError:
         return False
@@ -529,7 +623,7 @@ def _changed(sim: Simulation, node: str, where: Place, do: str, given: list[Any]
         return False
     try:
         getattr(value, "set" if do == "assign" else do)(*given)
-    except (InsufficientRights, OutOfRange):
+    except (InsufficientRights, OutOfRange, OverLimit):
         return False
     return True
 

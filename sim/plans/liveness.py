@@ -17,6 +17,7 @@ from coterie.gossip import Peer
 from coterie.sim.invariants.promises import invariant_of
 from coterie.sim.invariants.sealing import QUIET_DATAGRAMS
 from coterie.sim.machine.event_queue import SECOND
+from coterie.sim.machine.host import Host
 from coterie.sim.machine.link import QUEUE, SLOW_DELAY
 from coterie.sim.machine.network import Faults
 from coterie.sim.machine.random_streams import stream
@@ -46,10 +47,32 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
         sim.run(min(POLL_SECONDS, end - sim.now))
         if sim.found():
             raise sim.found()[0]
+    sim._world.watch.report.checked("live")
     if waits is not None:
         sim.broke(invariant_of("live"), waits.partition(" ")[0], told(sim, core, seconds))
     rest(sim, core)
+    hosts = [host for host in sim._world.hosts if host.name in core and host.running]
+    sim._world.watch.oracle.settled(hosts, sim._world.queue.now)
+    if len(hosts) == len(sim.nodes):
+        check_rights(sim, hosts)
     return core
+
+
+def check_rights(sim: Simulation, hosts: Sequence[Host]) -> None:
+    """Check that all rights of bounded counters are back in a cluster that is complete again.
+
+    Where the guarantees leave rights to an operator, the operator collects them first.
+    """
+    watch = sim._world.watch
+    stranded = next(watch.oracle.stranded_rights(hosts), None)
+    if stranded is not None and watch.exemptions.rights_need_an_operator():
+        host = hosts[0]
+        host.process.take_rights(host.clocks.monotonic())
+        sim._world.perform(host, host.process, host.clocks.monotonic())
+        sim.run(REST_INTERVALS)
+        stranded = next(watch.oracle.stranded_rights(hosts), None)
+    if stranded is not None:
+        sim.broke(invariant_of("rights"), hosts[0].name, stranded)
 
 
 def rest(sim: Simulation, core: Sequence[str]) -> None:
@@ -64,6 +87,7 @@ def rest(sim: Simulation, core: Sequence[str]) -> None:
     often = min(timing.probe_interval, timing.reconnect_interval) / SECOND
     # Copies of shards that wait for a member that is cut off are asked about again.
     is_idle = not any(peer.shards.placement.lacking() for peer in peers)
+    sim._world.watch.report.checks["quiet"] += is_idle
     if is_idle and sent > QUIET_DATAGRAMS * len(peers) * (1 + pause / often):
         detail = f"{sent} datagrams of {len(peers)} members in {pause:g} s"
         sim.broke(invariant_of("quiet"), core[0], detail)
@@ -130,10 +154,11 @@ def connected(sim: Simulation, core: Collection[str]) -> bool:
     """
     by_address = {host.address: host.name for host in sim._world.hosts}
     peers = dict(_peers(sim, core))
+    nodes = {peer.name: name for name, peer in peers.items()}
     knows: dict[str, set[str]] = {name: set() for name in peers}
     for name, peer in peers.items():
         called = [by_address[at] for at in peer._reconnect._joins if at in by_address]
-        listed = [member.name for member in peer.members() if member.state != "left"]
+        listed = [nodes.get(m.name, "") for m in peer.members() if m.state != "left"]
         for other in (*called, *listed):
             if other in peers:
                 knows[name].add(other)
@@ -154,15 +179,15 @@ def waiting(sim: Simulation, core: Collection[str]) -> Iterator[str]:
     for name in core:
         if not sim[name].running:
             yield f"{name} does not run: {sim[name].trouble or 'it ended'}"
-    everything = CausalContext()
+    everything, members = CausalContext(), [sim._world.member_of(name) for name in core]
     for name, peer in peers:
         everything.merge(peer.context())
         states = {member.name: member.state for member in peer.members()}
-        for other in core:
+        for other in members:
             if states.get(other) != "alive":
                 yield f"{name} still holds {other} {states.get(other, 'for a stranger')}"
         for other, state in states.items():
-            if other not in core and state not in {"failed", "left"}:
+            if other not in members and state not in {"failed", "left"}:
                 yield f"{name} still holds {other} {state}, which is cut off"
         if len(core) > 1 and peer.quorum.state != (right := _quorum(peer)):
             yield f"{name} takes itself for a part of the {peer.quorum.state}, not of the {right}"

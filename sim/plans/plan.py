@@ -16,6 +16,7 @@ from coterie.sim.machine.event_queue import nanoseconds
 from coterie.sim.machine.host import how_many
 from coterie.sim.machine.network import Faults
 from coterie.sim.plans.actions import ACTIONS, Action
+from coterie.sim.plans.thresholds import THRESHOLDS, checked
 from coterie.sim.plans.timing_overrides import tuned
 
 VERSION = 1
@@ -50,6 +51,8 @@ class Plan:
     """The faults of the network, everywhere, until a step sets others."""
     timing: Mapping[str, float] = field(default_factory=dict)
     """The constants of `gossip.Timing` that differ from the usual (`timing_overrides.py`)."""
+    thresholds: Mapping[str, float] = field(default_factory=dict)
+    """The size and time thresholds that are lower than usual (`thresholds.py`)."""
     settle: float = 0.0
     """Virtual seconds after `seconds` in which a healed core has to agree (`liveness.py`); 0:
     none."""
@@ -63,6 +66,7 @@ class Plan:
             nanoseconds(self.seconds, "seconds")
             nanoseconds(self.settle, "settle")
             tuned(self.timing)
+            checked(self.thresholds)
             for number, step in enumerate(self.steps, 1):
                 _check(number, step, names)
         except PlanError:
@@ -80,7 +84,7 @@ class Plan:
         data: dict[str, Any] = {"version": VERSION}
         for each in fields(self):
             value = getattr(self, each.name)
-            value = dict(value) if each.name == "timing" else value
+            value = dict(value) if isinstance(value, Mapping) else value
             if each.name not in {"steps", "faults"} and value != getattr(usual, each.name):
                 data[each.name] = value
         faults = {
@@ -105,6 +109,7 @@ class Plan:
         faults = given.get("faults", {})
         table(faults, "faults", {each.name for each in fields(Faults)})
         table(given.get("timing", {}), "timing", {each.name for each in fields(Timing)})
+        table(given.get("thresholds", {}), "thresholds", {*THRESHOLDS})
         steps = given.get("steps", [])
         if type(steps) is not list:
             raise PlanError(f"steps is a list, not {steps!r}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from coterie.crdt import BoundedCounter, CrdtError, MVRegister, ORMap
+from coterie.crdt import BoundedCounter, CrdtError, MVRegister
 from coterie.sim.plans.actions import place
 from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
@@ -38,9 +38,6 @@ AFTER: Mapping[str, Callable[[Any, Given], Any]] = {
 }
 """The value after a change, from the value before it, as if there were one user."""
 
-SIGNS = {"increment": 1, "decrement": -1, "transfer": 0}
-"""The sign with which a change adds its amount to a counter."""
-
 
 class User:
     """The user of a step, who reads the value before it and after it."""
@@ -52,33 +49,16 @@ class User:
         self._watch, self._now = sim._world.watch, sim._world.queue.now
         self._host = sim._hosts[step.arguments["node"]]
         self._node = sim[self._host.name]
-        self._before = self._events = None
-        if self._node.running and self._host.peer is not None:
-            store = self._host.peer.store
-            self._before, self._events = self._seen(), store.context.last(store.replica)
+        self._before = self._seen() if self._node.running else None
 
     def done(self) -> None:
         """The step was performed: its change has to be visible."""
         do, given = self._step.do, self._step.arguments
-        self._tell(do, given)
+        self._watch.report.checked("own-write")
         expected, found = AFTER[do](self._before, given), self._seen()
         if not same(found, expected):
             detail = f"after {do} of {dict(given)}: {found!r:.200}, not {expected!r:.200}"
             self._watch.promised(self._host.name, self._now, detail)
-
-    def _tell(self, do: str, given: Given) -> None:
-        """Tell the checkers how counters changed."""
-        peer, sums = self._host.peer, self._watch.data.sums
-        assert peer is not None
-        assert self._events is not None
-        if do in SIGNS:
-            amount = SIGNS[do] * given["amount"]
-            if peer.store.context.last(peer.store.replica) > self._events:
-                sums.counted(self._host, peer, self._place, amount, self._now)
-        elif do == "reset":
-            sums.reset(peer, self._place, self._events)
-        elif self._place.kind == ORMap.NAME:
-            sums.deleted(peer, self._place, given["key"], self._events)
 
     def _seen(self) -> Any:
         """The value at the node. Of a bounded counter these are the rights: the value may include

@@ -9,10 +9,12 @@ from functools import partial
 from time import perf_counter
 
 from coterie.sim.errors import InvariantViolation
+from coterie.sim.plans.clients import Client
 from coterie.sim.plans.crash import nothing_raises
 from coterie.sim.plans.liveness import settle
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.read_your_writes import User
+from coterie.sim.plans.thresholds import lowered
 from coterie.sim.plans.timing_overrides import tuned
 from coterie.sim.simulation import Simulation
 
@@ -68,7 +70,7 @@ def play(
     marks: Counter[str] = Counter()
     core: Sequence[str] = ()
     try:
-        with nothing_raises(sim):
+        with lowered(plan.thresholds), nothing_raises(sim):
             _start(sim, plan, marks)
             if begin is not None:
                 begin(sim)
@@ -80,11 +82,11 @@ def play(
 
 
 def _start(sim: Simulation, plan: Plan, marks: Counter[str]) -> None:
-    """Start every node, and put every step into the event queue. A `fate` at 0 s is performed
-    first: it is for a datagram that a node sends as it starts.
+    """Start every node, and put every step into the event queue. A `fate` or a `configure` at 0 s
+    is performed first, because it concerns the start.
     """
     steps = plan.in_order()
-    early = [step for step in steps if step.do == "fate" and not step.at]
+    early = [step for step in steps if step.do in ("fate", "configure") and not step.at]
     for step in early:
         perform(step, marks, plan.seconds, sim)
     sim.boot()
@@ -122,7 +124,10 @@ def perform(step: Step, marks: Counter[str], until: float, sim: Simulation) -> N
         return
     action = step.action()
     user = User(sim, step) if action.data else None
+    is_client = (action.data or action.batch) and sim[step.arguments["node"]].running
+    client = Client(sim, step) if is_client else None
     effective = action.perform(sim, **step.arguments)
-    if effective and user is not None:
-        user.done()
+    for observer in (client, user):
+        if effective and observer is not None:
+            observer.done()
     marks[step.do if effective else f"{step.do} (nothing to do)"] += 1

@@ -15,7 +15,8 @@ from coterie.sim.errors import SimError
 from coterie.sim.machine.event_queue import finite, nanoseconds
 
 COUNTS = frozenset(
-    "indirect_probes gossip_fanout retransmit_mult health_max confirmations verdicts".split()
+    "indirect_probes gossip_fanout retransmit_mult health_max confirmations verdicts "
+    "horizon_events".split()
 )
 """The constants that count something, from 1."""
 

@@ -114,7 +114,11 @@ def saying(random: Random, nodes: Sequence[str]) -> Change:
         given["relays"] = random.randint(1, 2)
     if random.random() < 0.3:
         given["think"] = round(between(random, 0.001, 3.0), 3)
-    return do, given | ({"decline": True} if random.random() < 0.1 else {})
+    if random.random() < 0.1:
+        given["decline"] = True
+    return do, given | (
+        {"zone": random.choice(["*", "nut*g ?*", "1"])} if random.random() < 0.2 else {}
+    )
 
 
 def meeting(random: Random, nodes: Sequence[str]) -> Change:
@@ -136,6 +140,7 @@ def offering(random: Random, nodes: Sequence[str]) -> Change:
 def spreading(random: Random, nodes: Sequence[str]) -> Change:
     """One read or write of an entry of a sharded map."""
     verb = random.choice(["get"] * 3 + ["put"] * 5 + ["delete"])
+    verb = "list" if verb == "get" and random.random() < 0.1 else verb
     return "sharded", {
         "node": random.choice(nodes),
         "verb": verb,

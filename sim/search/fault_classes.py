@@ -53,6 +53,7 @@ WEATHER: dict[str, Callable[[Random], dict[str, float]]] = {
     "forgetful NAT": lambda random: {"rebind": chance(random, 0.0005, 0.02)},
     "firewalls": lambda random: {"silent": random.choice([1.0, chance(random)])},
     "replays": lambda random: {"replay": chance(random, 0.01, 0.5)},
+    "distance": lambda random: {"delay": chance(random, 0.05, 0.4)},
 }
 """Each class of faults of the network draws fields of `Faults`."""
 
@@ -184,6 +185,13 @@ def rot(scene: Scene) -> Episode:
     return begin, [("crash", {"node": node}), ("restart", {"node": node})]
 
 
+def damaged_memory(scene: Scene) -> Episode:
+    """Draw a process that loses an entry from its memory."""
+    entry = {"name": "settings", "key": scene.tag}
+    put = {"node": scene.node(), **entry, "value": scene.tag}
+    return [("put", put)], [("damage", {"node": scene.node(), **entry})]
+
+
 def all_but_one(scene: Scene) -> Episode:
     """All processes but one crash together, and are started again."""
     rest = scene.random.sample(scene.names, len(scene.names) - 1)
@@ -199,6 +207,12 @@ def partition(scene: Scene) -> Episode:
     """Some nodes do not reach others, both ways."""
     shape = scene.random.choice(["halves", "isolate", "bridge", "ring"])
     return _cut(scene, shape)
+
+
+def rejecting_firewall(scene: Scene) -> Episode:
+    """Draw a partition by a firewall that rejects datagrams, as a host without the process does."""
+    ((do, given),), end = partition(scene)
+    return [(do, given | {"refuses": True})], end
 
 
 def one_way(scene: Scene) -> Episode:
@@ -283,7 +297,7 @@ EPISODES: dict[str, Callable[[Scene], Episode]] = {
     for episode in (
         crash, power, wipe, rollback, clone, leave, pause, slow, wall, drift, sleep, liar, nat,
         bad_disk, rot, partition, one_way, flapping, grudge, bad_link,
-        moved_volumes, all_but_one, further_secret, expulsion,
+        moved_volumes, all_but_one, further_secret, expulsion, rejecting_firewall, damaged_memory,
     )
 }  # fmt: skip
 """Each class of faults that begin and end."""
@@ -294,8 +308,9 @@ RUINOUS = frozenset({"wipe", "rollback", "clone", "rot", "bad disk"})
 KEYED = frozenset({"further secret", "expulsion"})
 """The classes that change secrets."""
 
-LATER = ("replays", *sorted(KEYED))
+LATER = ("replays", *sorted(KEYED), "distance", "rejecting firewall", "damaged memory")
 """Classes with draws of their own, in few plans, so that other seeds stand for what they did."""
 
 FORGETFUL = RUINOUS | {"moved volumes"}
-"""The classes after which a node may know no valid secret, until an operator gives it one."""
+"""The classes after which a node may have a new key, or the key of another node. An expulsion lets
+only known keys in, so these classes are not combined with it."""

@@ -24,6 +24,7 @@ from coterie.sim.machine.random_streams import stream
 from coterie.sim.plans.arguments import SIZE_MAX
 from coterie.sim.plans.distributions import amount, between, moment
 from coterie.sim.plans.plan import Plan, Step
+from coterie.sim.plans.thresholds import THRESHOLDS
 from coterie.sim.plans.workload import (
     WORK,
     change,
@@ -37,12 +38,13 @@ from coterie.sim.plans.workload import (
 from coterie.sim.search.fault_classes import (
     EPISODES,
     FORGETFUL,
-    KEYED,
     LATER,
     RUINOUS,
     WEATHER,
     Scene,
 )
+from coterie.sim.search.operations import operations, settings
+from coterie.sim.search.stories import STORIES
 
 SIZES = {3: 6, 4: 5, 5: 6, 6: 3, 7: 2, 8: 1, 9: 1, 12: 1}
 """Weight of each number of nodes: small clusters find as many bugs, and sooner."""
@@ -89,14 +91,30 @@ SHARDED = 0.1
 DISMISSED = 0.3
 """Probability that an operator forces a crashed member to leave."""
 
+STORY = 0.5
+"""Probability that a plan with faults has a story (`stories.py`)."""
+
+STORY_SIZES = {2: 1, 3: 6, 4: 3, 5: 1}
+"""Weight of each number of nodes in a plan with a story, which lasts longer than other plans."""
+
 
 def draw(seed: int) -> Plan:
     """Draw the plan of a seed: the same in every process and on every machine."""
     size = stream(seed, "plan", "size")
     nodes = size.choices(list(SIZES), list(SIZES.values()))[0]
     seconds = round(min(60.0, max(12.0, between(size, *NODE_SECONDS) / nodes)), 1)
+    on, teller, story = classes(seed), stream(seed, "plan", "story"), list[Step]()
+    if on and teller.random() < STORY:
+        nodes = teller.choices(list(STORY_SIZES), list(STORY_SIZES.values()))[0]
+        tell = teller.choices(list(STORIES), list(STORIES.values()))[0]
+        story = tell(teller, [f"n{index}" for index in range(nodes)])
+        seconds = round(max(step.at for step in story) + 2.0, 1)
+        # Many other faults would disturb the story, and some need three nodes.
+        kept = 0 if nodes < 3 else teller.choice([0, 0, 1, 2, 4])
+        on = {*teller.sample(sorted(on), min(kept, len(on)))}
+        if "expulsion" in on:
+            on.remove("expulsion")
     names = [f"n{index}" for index in range(nodes)]
-    on = classes(seed)
     weather: dict[str, float] = {}
     for name, conditions in WEATHER.items():
         if name in on:
@@ -115,16 +133,20 @@ def draw(seed: int) -> Plan:
     spread = sharded_maps(stream(seed, "plan", "sharded maps"), names, seconds)
     steps += spread
     steps += dismissals(stream(seed, "plan", "operators"), steps, names, seconds)
+    steps += operations(stream(seed, "plan", "operations"), names, seconds)
+    if on or story:
+        steps += settings(stream(seed, "plan", "settings"), names, seconds, on)
     return Plan(
         nodes=nodes,
         seconds=seconds,
         seed=seed,
         faults=Faults(**weather),
         timing=timing(stream(seed, "plan", "timing"), patient=not on)
+        | horizon(stream(seed, "plan", "horizon"))
         | (moving(stream(seed, "plan", "moving shards")) if spread else {}),
-        # Records have no checksum: rot is never repaired.
-        settle=0.0 if "rot" in on else SETTLE_SECONDS,
-        steps=tuple(sorted(steps, key=lambda step: step.at)),
+        thresholds=thresholds(stream(seed, "plan", "thresholds")),
+        settle=SETTLE_SECONDS,
+        steps=tuple(sorted(steps + story, key=lambda step: step.at)),
     )
 
 
@@ -139,7 +161,7 @@ def classes(seed: int) -> set[str]:
     if later:
         alone = stratum < 0.25
         others = set() if alone else _several(seed, stratum, random, every)
-        return (others - FORGETFUL if later & KEYED else others) | later
+        return (others - FORGETFUL if "expulsion" in later else others) | later
     if stratum < 0.25:
         return {random.choices(every, [ALONE.get(name, 1.0) for name in every])[0]}
     return _several(seed, stratum, random, every)
@@ -199,6 +221,26 @@ def timing(random: Random, *, patient: bool) -> dict[str, float]:
     if "reap_after" in found:  # no draw of its own, so that seeds still mean the same plans
         found["hide_services_after"] = round(found["reap_after"] / 2, 1)
     return found
+
+
+def horizon(random: Random) -> dict[str, float]:
+    """Draw a horizon that faults can outlast, in a fifth of the plans."""
+    drawn = random.random()
+    if drawn < 0.12:
+        return {"horizon": round(between(random, 1.0, 15.0), 1)}
+    return {"horizon_events": amount(random, 5, 200)} if drawn < 0.2 else {}
+
+
+def thresholds(random: Random) -> dict[str, float]:
+    """Draw lower thresholds: none, some, or most of them."""
+    share = random.choice([0.0, 0.3, 0.6, 0.9])
+    return {
+        name: amount(random, low, int(high))
+        if type(low) is int
+        else round(between(random, low, high), 1)
+        for name, (_, low, high) in THRESHOLDS.items()
+        if random.random() < share
+    }
 
 
 def seldom(random: Random, *, patient: bool) -> dict[str, float]:
@@ -307,7 +349,9 @@ def sharded_maps(random: Random, names: list[str], seconds: float) -> list[Step]
     for at in moments(seconds, lambda: random.expovariate(rate)):
         do, given = spreading(random, names)
         steps.append(Step(at, do, given))
-        if given["verb"] != "get" and random.random() < 0.5:  # who writes looks what is there
+        if (
+            given["verb"] in ("put", "delete") and random.random() < 0.5
+        ):  # who writes looks what is there
             soon = round(at + between(random, 0.01, 1.0), 3)
             steps.append(Step(soon, do, given | {"verb": "get"}))
     return steps

@@ -1,8 +1,7 @@
 """Plays the plans of many seeds in many processes, and returns the result of each as plain data.
 
-Seeds are sent in batches, because a run takes only a tenth of a second and sending one seed would
-add noticeably to that. A worker is spawned, not forked, so it inherits no memory of the first
-process. Between two runs it checks whether the sweep was stopped.
+Seeds are sent to the workers in batches. A worker is spawned, not forked, so it inherits no memory
+of the first process. Between two runs it checks whether the sweep was stopped.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from coterie.sim.plans.runner import play
 from coterie.sim.search.marks import Marks
 from coterie.sim.search.swarm import draw
 
-BATCH = 25
+BATCH = 5
 """Limit on the seeds in a batch."""
 
 Row = dict[str, Any]
@@ -64,12 +63,15 @@ def row(seed: int) -> Row:
     for violation in outcome.violations[:1]:
         verdict = "crashed" if violation.__cause__ else "broken"
         result |= {"verdict": verdict, **violation.to_data()}
+    report = outcome.simulation._world.watch.report
     return result | {
         "trace_hash": outcome.trace_hash,
         "messages": outcome.simulation.messages,
         "virtual_seconds": outcome.simulation.now,
         "wall_seconds": round(outcome.wall_seconds, 3),
         "marks": met,
+        "checks": dict(sorted(report.checks.items())),
+        "exemptions": dict(sorted(report.exemptions.items())),
     }
 
 

@@ -1,0 +1,288 @@
+"""The exceptions that `docs/guarantees.md` makes, and the facts of a run that trigger them.
+
+No checker decides by itself that a promise does not apply. It asks this module about one write or
+one value. Each question corresponds to a sentence in the guarantees, and a sweep reports how often
+each exception was granted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import reduce
+from typing import NamedTuple
+
+from coterie.crdt import CausalContext
+from coterie.crdt.clock import MAX_DRIFT_NS
+from coterie.crdt.context import Dot
+from coterie.gossip import Peer
+from coterie.gossip.common_clock import SLEPT, STEP
+from coterie.gossip.data import stability
+from coterie.gossip.member import State, has_disk
+from coterie.sim.invariants.promises import Report
+from coterie.sim.machine.event_queue import SECOND
+from coterie.sim.machine.host import Host
+
+SAMPLE_INTERVAL = SECOND // 100
+"""The interval between two samples of the whole cluster, per pair of members."""
+
+DURABLE_AFTER = SECOND
+"""The maximum time until a write is safe on a healthy disk."""
+
+
+@dataclass(slots=True, eq=False)
+class Boot:
+    """One process, from its start to its exit."""
+
+    host: Host
+    peer: Peer
+    directory: object | None
+    """The identity of its data directory, which copies share. None without a directory."""
+    started: int
+    listed_at: list[int] = field(default_factory=list)
+    """The times at which all other members listed it, or the crashed process before it."""
+    peak_wall: int = 0
+    """The latest time that its wall clock has shown."""
+    exited: int | None = None
+    has_left: bool = False
+    lost_power: bool = False
+    was_forced_out: bool = False
+    has_faulty_disk: bool = False
+
+
+class Origin(NamedTuple):
+    """Where and when a write was made."""
+
+    boot: Boot
+    at: int
+    dot: Dot
+
+
+class Sample(NamedTuple):
+    """The state of the whole cluster at one moment."""
+
+    at: int
+    everywhere: CausalContext
+    """The updates that all hosts have."""
+    updates: int
+    """The number of updates made so far."""
+
+
+class Exemptions:
+    """Records the faults of a run, and decides which writes and values they exempt."""
+
+    def __init__(self, hosts: Sequence[Host], report: Report) -> None:
+        self._hosts = hosts
+        self._report = report
+        self.boots: dict[int, Boot] = {}
+        """The latest process of each host."""
+        self._last_in: dict[object, Boot] = {}
+        """The latest process in each data directory."""
+        self._peaks: list[int] = []
+        """The latest wall time of each process that has exited."""
+        self._exits_without_disk = False
+        """Whether a process exited of which no data directory may have a record."""
+        self._samples: list[Sample] = []
+        self._next_sample = 0
+        self.updates = 0
+        self._copies_restored: list[int] = []
+        self._blank_starts: list[int] = []
+        """The times at which a process started without the memory of the previous one."""
+        self.copied: set[object] = set()
+        """The data directories of which a copy was started."""
+        self._parked: list[tuple[int, set[object]]] = []
+        """For each graceful stop, its time and the directories that guard the parked lanes."""
+        self.wrong_clocks: set[int] = set()
+        """The hosts whose wall clock is or was wrong."""
+        self._most_clocks_wrong = False
+        self._unnoticed_sleep = self._slept = 0
+
+    # Facts.
+
+    def booted(self, host: Host, peer: Peer, now: int) -> None:
+        """Record that a process started."""
+        directory = None if host.diskless else host.disk.identity
+        boot = self.boots[host.index] = Boot(host, peer, directory, now)
+        boot.has_faulty_disk = not host.disk.is_healthy
+        previous = self._last_in.get(directory)
+        if previous is None or host.disk.is_copy:
+            if now:
+                self._blank_starts.append(now)
+        elif not previous.has_left:
+            boot.listed_at = [*previous.listed_at]
+        if directory is not None:
+            self._last_in[directory] = boot
+            if host.disk.is_copy:
+                self.copied.add(directory)
+                self.restored_copy(now)
+        host.disk.is_copy = False
+
+    def exited(self, host: Host, now: int) -> None:
+        """Record that the process of a host crashed or left."""
+        boot = self.boots.get(host.index)
+        if boot is not None and boot.exited is None:
+            boot.exited, boot.lost_power = now, not host.powered
+            self._peaks.append(boot.peak_wall)
+            is_young = boot.lost_power and now - boot.started <= DURABLE_AFTER
+            self._exits_without_disk |= boot.directory is None or boot.has_faulty_disk or is_young
+
+    def leaves(self, host: Host, now: int) -> None:
+        """Record that a process begins to leave, and may park its counter lanes."""
+        boot = self.boots[host.index]
+        boot.has_left = True
+        # A wrong clock can make a member think that another left more than an hour ago.
+        keys = {
+            claim.key
+            for claim in boot.peer._membership.claims()
+            if has_disk(claim.more) and (claim.state.running or not self.wrong_clocks)
+        }
+        guards = {d for d, last in self._last_in.items() if last.peer._membership.me.key in keys}
+        self._parked.append((now, guards))
+
+    def forced_out(self, member: str) -> None:
+        """Record that an operator forced a member to leave, or expelled it."""
+        for boot in self.boots.values():
+            boot.was_forced_out |= boot.peer.name == member
+
+    def disk_failed(self, host: Host) -> None:
+        """Record that the disk of a host no longer saves writes in time."""
+        if host.index in self.boots:
+            self.boots[host.index].has_faulty_disk = True
+
+    def restored_copy(self, now: int) -> None:
+        """Record that a backup or a copy of a data directory entered the cluster."""
+        self._copies_restored.append(now)
+
+    def slept(self, duration: int) -> None:
+        """Record that both clocks of a host jumped ahead."""
+        self._slept += duration
+        self._unnoticed_sleep += duration if duration <= SLEPT else 0
+
+    def stepped(self, host: Host, peer: Peer, now: int) -> None:
+        """Record the clock of a process after a step, and sample the cluster when that is due."""
+        boot = self.boots[host.index]
+        boot.peak_wall = max(boot.peak_wall, host.clocks.wall())
+        if abs(host.clocks.error) > STEP // 2:
+            self.wrong_clocks.add(host.index)
+        if self.wrong_clocks and not self._most_clocks_wrong and peer.readiness.ready:
+            expected = {*peer._quorum.known_names(), peer.name}
+            wrong = {self._hosts[index].member for index in self.wrong_clocks}
+            self._most_clocks_wrong = 2 * len(wrong & expected) > len(expected)
+        if now >= self._next_sample and self.updates:
+            self._sample(now)
+
+    def _sample(self, now: int) -> None:
+        self._next_sample = now + SAMPLE_INTERVAL * len(self._hosts) ** 2
+        boots = [b for b in self.boots.values() if b.exited is None or b.directory is not None]
+        contexts = [boot.peer.store.context for boot in boots]
+        everywhere = reduce(CausalContext.common, contexts, contexts[0].copy())
+        self._samples.append(Sample(now, everywhere, self.updates))
+        for boot in boots:
+            others = [other for other in boots if other is not boot]
+            if boot.exited is None and others and all(_lists(other, boot) for other in others):
+                boot.listed_at.append(now)
+
+    def origin(self, host: Host, dot: Dot, now: int) -> Origin:
+        """Return the origin of a write that the process of `host` has just made."""
+        if not self._samples:
+            self._sample(now)
+        return Origin(self.boots[host.index], now, dot)
+
+    # Clocks.
+
+    @property
+    def slack(self) -> int:
+        """How much earlier than on time an entry may expire, given the drift of the clocks."""
+        drifted = sum(host.clocks.drifted for host in self._hosts)
+        return 2 * STEP + drifted + self._unnoticed_sleep
+
+    def timestamp_range(self, host: Host) -> tuple[int, int]:
+        """Return the bounds of the timestamp of a write that `host` makes now.
+
+        A hybrid clock is never behind its wall clock, and follows other clocks for up to a minute.
+        """
+        wall = host.clocks.wall()
+        peak = max(wall, self.boots[host.index].peak_wall if host.index in self.boots else 0)
+        bound = peak + MAX_DRIFT_NS
+        peaks = (*self._peaks, *(boot.peak_wall for boot in self.boots.values()))
+        # A clock that was far ahead was too far ahead to follow during the whole run.
+        near = [min(each, bound) for each in peaks if each <= bound + host.clocks.elapsed]
+        return wall, max([peak, *near]) + SECOND // 1000
+
+    def most_clocks_were_wrong(self) -> bool:
+        """Return whether a member expected more members with wrong clocks than with right ones."""
+        return self._grant("most clocks were wrong", self._most_clocks_wrong)
+
+    # Data.
+
+    def is_acknowledged(self, write: Origin, survivors: Sequence[Host]) -> bool:
+        """Return whether the process or the disk that acknowledged a write is among `survivors`."""
+        boot = write.boot
+        if boot.exited is None:
+            return boot.host in survivors
+        saved = boot.exited - write.at > DURABLE_AFTER and not boot.has_faulty_disk
+        directories = [host.disk.identity for host in survivors if not host.diskless]
+        return saved and boot.directory in directories and boot.directory not in self.copied
+
+    def outlived_tombstone(self, put: Origin, delete: Origin, now: int) -> bool:
+        """Return whether a put may have arrived after a concurrent delete was forgotten."""
+        boot, timing = put.boot, put.boot.peer._timing
+        listed = [at for at in boot.listed_at if at <= min(put.at, delete.at)]
+        if self._grant("the writer was unknown", not listed or boot.started > delete.at):
+            return True
+        spread = next(
+            (s for s in self._samples if s.at > delete.at and put.dot in s.everywhere),
+            Sample(now, CausalContext(), self.updates),
+        )
+        absent = spread.at - listed[-1] + self._slept + self.slack
+        has_exited = boot.exited is not None and boot.exited <= spread.at
+        is_given_up = boot.was_forced_out or absent >= min(stability.ENDED_FOR, timing.reap_after)
+        latest = self._last_in.get(boot.directory)
+        is_lost = latest is not None and put.dot not in latest.peer.store.context
+        is_recent = (boot.exited or 0) - put.at <= DURABLE_AFTER and boot.lost_power
+        is_rolled_back = has_exited and (is_recent or boot.has_faulty_disk or is_lost)
+        copies = [at for at in self._copies_restored if put.at <= at <= spread.at]
+        blank = [at for at in self._blank_starts if listed[-1] <= at <= spread.at]
+        return (
+            self._grant("beyond the horizon", absent >= timing.horizon)
+            or self._grant("beyond horizon_events", spread.updates >= timing.horizon_events)
+            or self._grant(
+                "the writer had no disk", boot.directory is None and (has_exited or is_given_up)
+            )
+            or self._grant("the put was not on the writer's disk", is_rolled_back)
+            or self._grant("the put came from a copy", bool(copies))
+            or self._grant("no member remembered the writer", len(blank) > 1)
+            or self.most_clocks_were_wrong()
+        )
+
+    def lanes_were_shared(self, last_change: int) -> bool:
+        """Return whether a counter that last changed at this time may have lost increments.
+
+        This is the one exception of counters: all acceptors of a parked lane ran from two copies.
+        """
+        shared = any(
+            at <= last_change and guards and guards <= self.copied for at, guards in self._parked
+        )
+        return self._grant("all directories were copied", shared)
+
+    def rights_need_an_operator(self) -> bool:
+        """Return whether rights may belong to a process that no data directory remembers."""
+        current = {host.disk.identity for host in self._hosts}
+        is_lost = bool(self.copied or self._last_in.keys() - current or self._exits_without_disk)
+        return self._grant("rights were lost with a directory", is_lost)
+
+    def _grant(self, reason: str, applies: bool) -> bool:
+        if applies:
+            self._report.exempt(reason)
+        return applies
+
+
+def _lists(observer: Boot, boot: Boot) -> bool:
+    """Return whether `observer` lists `boot` as running, or listed its directory when it exited."""
+    me = boot.peer._membership.me
+    claim = observer.peer._membership.get(me.name)
+    if claim is None or claim.key != me.key:
+        return False
+    if observer.exited is not None:
+        return claim.state is not State.LEFT
+    return claim.state.running and claim.epoch == me.epoch

@@ -1,0 +1,321 @@
+"""Records the operations of clients, and compares what members read with the allowed values."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from coterie.crdt import CausalContext, CrdtError
+from coterie.crdt.context import Span
+from coterie.sim.invariants.exemptions import Boot, Exemptions, Origin
+from coterie.sim.invariants.promises import Report
+from coterie.sim.machine.clocks import EPOCH
+from coterie.sim.machine.event_queue import SECOND
+from coterie.sim.machine.host import Host
+from coterie.sim.oracle.histories import ABSENT, Effect, History, Operation, Seen
+from coterie.sim.value_paths import Place, same
+
+COUNTERS = ("counter", "gcounter", "bounded")
+
+FOREVER = float("inf")
+
+
+class Cell(NamedTuple):
+    """A unit with its own history: a value, or one element or key of a value."""
+
+    place: Place
+    key: str | None = None
+
+    def __str__(self) -> str:
+        return self.place.words if self.key is None else f"{self.key!r} of {self.place.words}"
+
+
+class Change(NamedTuple):
+    """What one call of a client does to one cell."""
+
+    cell: Cell
+    effect: Effect
+    value: Any = None
+    ttl: int | None = None
+    """In nanoseconds. A negative TTL stands for an unknown one."""
+
+
+class Call(NamedTuple):
+    """One call of a client."""
+
+    updates: Span
+    """The identity of the call in receipts."""
+    operations: list[tuple[Cell, int]]
+    """Its bit in the history of each cell that it changed."""
+    origin: Origin
+
+
+@dataclass(slots=True)
+class Receipts:
+    """The calls that one process holds."""
+
+    boot: Boot
+    counted: int = 0
+    """The number of calls that are in `complete` or in `missing`."""
+    missing: list[Call] = field(default_factory=list)
+    complete: Counter[Cell] = field(default_factory=Counter)
+    partial: Counter[Cell] = field(default_factory=Counter)
+    unchecked: dict[Cell, None] = field(default_factory=dict)
+    values: dict[Place, Any] = field(default_factory=dict)
+    """The values that were opened, because opening is slow."""
+
+
+class Oracle:
+    """Checks counter sums, the winners of map keys, set membership, expiry and rights."""
+
+    def __init__(self, hosts: Sequence[Host], exemptions: Exemptions, report: Report) -> None:
+        self._hosts = hosts
+        self._exemptions = exemptions
+        self._report = report
+        self.histories: dict[Cell, History] = {}
+        self._calls: list[Call] = []
+        self._receipts: dict[int, Receipts] = {}
+        self._name_expiry: dict[str, float] = {}
+        """The earliest time at which each name may be dropped."""
+        self._spent: dict[Place, list[tuple[Origin, int]]] = {}
+        """The decrements and transfers of each bounded counter that were not lost so far."""
+        self._spendable_again: Counter[Place] = Counter()
+        self._duplications: Counter[Place] = Counter()
+        """How often the rights of each bounded counter may have been given to a second process."""
+
+    # What clients do.
+
+    def prepare(self, host: Host) -> Receipts:
+        """Collect the receipts of a process. Call this immediately before a client's call."""
+        boot, receipts = self._exemptions.boots[host.index], self._receipts.get(host.index)
+        if receipts is None or receipts.boot is not boot:
+            receipts = self._receipts[host.index] = Receipts(boot)
+        calls = [*receipts.missing, *self._calls[receipts.counted :]]
+        receipts.counted, receipts.missing, receipts.partial = len(self._calls), [], Counter()
+        context = boot.peer.context()
+        for call in calls:
+            if context.holds(*call.updates):
+                for cell, bit in call.operations:
+                    receipts.complete[cell] |= bit
+                    receipts.unchecked[cell] = None
+                continue
+            receipts.missing.append(call)
+            if call.updates[1] < call.updates[2] and context.common(CausalContext([call.updates])):
+                for cell, bit in call.operations:
+                    receipts.partial[cell] |= bit
+        return receipts
+
+    def record(
+        self, host: Host, changes: Iterable[Change], updates: Span, now: int, *, is_syncing: bool
+    ) -> None:
+        """Record a call.
+
+        Args:
+            host: The host of the client.
+            changes: What the call did.
+            updates: The identity of the call in receipts.
+            now: The time of the call.
+            is_syncing: Whether the member was in a range sync. It then has the effects of
+                operations for which it gives no receipts yet.
+        """
+        receipts = self._receipts[host.index]
+        origin = self._exemptions.origin(host, (updates[0], updates[2]), now)
+        low, high = self._exemptions.timestamp_range(host)
+        call = Call(updates, [], origin)
+        for change in changes:
+            history = self.histories.setdefault(change.cell, History())
+            bit, seen = 1 << len(history.operations), self._seen(receipts, change.cell)
+            if is_syncing:
+                seen = Seen(seen.certain, bit - 1)
+            # A write is stamped later than the write that it replaces.
+            latest = max([high, *(each.timestamps[1] + 1 for each in history.operations[-1:])])
+            operation = Operation(change.effect, change.value, origin, seen, (low, latest))
+            if change.ttl is not None:
+                self._set_expiry(operation, change, receipts)
+            history.operations.append(operation)
+            call.operations.append((change.cell, bit))
+        self._calls.append(call)
+
+    def _set_expiry(self, write: Operation, change: Change, receipts: Receipts) -> None:
+        assert change.ttl is not None
+        assert change.cell.key is not None
+        deadline = write.origin.at + change.ttl
+        if change.ttl < 0:
+            write.expiry = 0, FOREVER
+            write.may_be_rewritten = bool(self._exemptions.wrong_clocks)
+            return
+        write.expiry = deadline, deadline
+        assigned = self._open(receipts, change.cell.place).ends_at(change.cell.key) * SECOND - EPOCH
+        if abs(assigned - deadline) > SECOND // 2:
+            self._report.exempt("the writer's clock was wrong")
+            write.expiry = min(assigned, deadline), max(assigned, deadline)
+            write.may_be_rewritten = True
+
+    def expires(self, name: str, at: int) -> None:
+        """Record that a client asked for a name to be dropped at this time."""
+        self._name_expiry[name] = min(at, self._name_expiry.get(name, FOREVER))
+
+    def spent(self, host: Host, place: Place, amount: int, now: int) -> None:
+        """Check the latest call, which decremented a bounded counter or transferred rights."""
+        self._spent.setdefault(place, []).append((self._calls[-1].origin, amount))
+        history = self.histories[Cell(place)]
+        if self._is_exempt(Cell(place), history, now):
+            return
+        amounts = [each.value for each in history.operations if each.effect is Effect.ADD]
+        added, taken = sum(n for n in amounts if n > 0), -sum(n for n in amounts if n < 0)
+        self._report.checked("overdrawn")
+        if taken <= added:
+            return
+        if taken <= added * (1 + self._duplications[place]) + self._spendable_again[place]:
+            self._report.exempt("rights were lost in a crash or given to two processes")
+        else:
+            detail = f"{taken} were taken from {place.words}, and {added} added"
+            self._report("overdrawn", host.name, now, detail)
+
+    # Faults.
+
+    def booted(self, host: Host, *, is_copy: bool) -> None:
+        """Record a start: spending that is missing from the directory can happen again."""
+        boot = self._exemptions.boots[host.index]
+        if is_copy:
+            self.rights_duplicated()
+        context = boot.peer.context()
+        for place, spent in self._spent.items():
+            own = [each for each in spent if each[0].boot.directory is boot.directory]
+            for lost in [each for each in own if boot.directory and each[0].dot not in context]:
+                self._spendable_again[place] += lost[1]
+                spent.remove(lost)
+
+    def damaged(self, cell: Cell) -> None:
+        """Record that a member lost a cell from its memory."""
+        self.histories.setdefault(cell, History()).exemption = "the entry was damaged in memory"
+
+    def rights_duplicated(self) -> None:
+        """Record that a second process may get the rights that another process has."""
+        self._duplications.update(c.place for c in self.histories if c.place.kind == "bounded")
+
+    # Checks.
+
+    def look(self, host: Host, now: int, *, everything: bool = False) -> None:
+        """Check the cells that changed at a member since the last check, or all cells."""
+        if not self._calls:
+            return
+        receipts = self.prepare(host)
+        cells, receipts.unchecked = self.histories if everything else receipts.unchecked, {}
+        for cell in cells:
+            self._check(host, receipts, cell, now, clock_is_right=not self._exemptions.wrong_clocks)
+
+    def settled(self, core: Sequence[Host], now: int) -> None:
+        """Check the final state of members that have converged."""
+        wrong = sum(abs(host.clocks.error) > SECOND // 2 for host in core)
+        acknowledged = [c for c in self._calls if self._exemptions.is_acknowledged(c.origin, core)]
+        for host in core:
+            receipts = self.prepare(host)
+            for call in acknowledged:
+                for cell, bit in call.operations:
+                    receipts.complete[cell] |= bit
+            for cell in self.histories:
+                self._check(host, receipts, cell, now, clock_is_right=2 * wrong < len(core))
+
+    def stranded_rights(self, core: Sequence[Host]) -> Iterator[str]:
+        """Yield a description of each bounded counter whose rights do not add up to its value."""
+        for cell, history in self.histories.items():
+            if cell.place.kind != "bounded" or history.exemption:
+                continue
+            self._report.checked("rights")
+            counters = [self._open(self.prepare(host), cell.place) for host in core]
+            if None in counters:
+                continue
+            rights, value = [counter.rights for counter in counters], counters[0].value
+            may_exceed = self._duplications[cell.place] or self._spendable_again[cell.place]
+            if sum(rights) < value or (sum(rights) > value and not may_exceed):
+                yield f"{cell} is {value}, and the members have the rights {rights}"
+
+    def _check(
+        self, host: Host, receipts: Receipts, cell: Cell, now: int, *, clock_is_right: bool
+    ) -> None:
+        history, kind = self.histories[cell], cell.place.kind
+        value = self._open(receipts, cell.place)
+        if value is None or self._is_exempt(cell, history, now):
+            return
+        seen = self._seen(receipts, cell)
+        if kind in COUNTERS:
+            invariant, found = "exact", value.value
+            expected = history.allows_sum(seen, found, minimum=0 if kind == "bounded" else None)
+            if expected and self.may_have_lost_increments(cell.place):
+                return
+        elif kind in ("map", "register"):
+            invariant = "winner"
+            found = value.value if cell.key is None else value.get(cell.key, ABSENT)
+            expected = self._check_winner(history, seen, found, now, clock_is_right=clock_is_right)
+        else:
+            invariant = "elements"
+            found = value.value if cell.key is None else cell.key in value
+            present = found if kind == "mvregister" else [True] * found
+            required, allowed = history.concurrent_values(seen)
+            is_right = _includes(present, required) and _includes(allowed, present)
+            expected = "" if is_right else f"all of {required} and at most {allowed}"
+        self._report.checked(invariant)
+        if expected:
+            detail = f"{cell} is {_shown(found)}, expected {expected:.300}"
+            self._report(invariant, host.name, now, detail)
+
+    def _check_winner(
+        self, history: History, seen: Seen, found: Any, now: int, *, clock_is_right: bool
+    ) -> str:
+        """Return "" if a key may have the value `found`, or else the values that it may have."""
+        exemptions, allowed = self._exemptions, []
+        has_ttl = any(each.expiry[0] != FOREVER for each in history.operations)
+        if has_ttl and exemptions.most_clocks_were_wrong():
+            return ""
+        slack = exemptions.slack
+        for moment in (now - slack, now + slack) if has_ttl else (now,):
+            for winner in history.winners(
+                seen,
+                moment if clock_is_right else None,
+                lambda put, delete: exemptions.outlived_tombstone(put, delete, now),
+            ):
+                if same(winner, found) or (winner is ABSENT and found is None):
+                    return ""
+                allowed.append(_shown(winner))
+        return " or ".join(dict.fromkeys(allowed))
+
+    def may_have_lost_increments(self, place: Place) -> bool:
+        """Return whether the one exception of counters applies to this counter."""
+        history = self.histories.get(Cell(place))
+        if history is None or place.kind != "counter":
+            return False
+        return self._exemptions.lanes_were_shared(history.operations[-1].origin.at)
+
+    def _is_exempt(self, cell: Cell, history: History, now: int) -> bool:
+        reason = history.exemption
+        if cell.place.name in self._name_expiry:
+            if self._name_expiry[cell.place.name] <= now + self._exemptions.slack:
+                reason = "the name has expired"
+            elif self._exemptions.most_clocks_were_wrong():
+                return True
+        if reason:
+            self._report.exempt(reason)
+        return bool(reason)
+
+    def _seen(self, receipts: Receipts, cell: Cell) -> Seen:
+        return self.histories[cell].seen(receipts.complete[cell], receipts.partial[cell])
+
+    def _open(self, receipts: Receipts, place: Place) -> Any:
+        """Return the live value at a place, or None if a value of another type is there."""
+        if place not in receipts.values:
+            try:
+                receipts.values[place] = place.open(receipts.boot.peer)
+            except CrdtError:
+                return None
+        return receipts.values[place]
+
+
+def _includes(values: Sequence[Any], wanted: Sequence[Any]) -> bool:
+    return all(any(same(each, value) for value in values) for each in wanted)
+
+
+def _shown(value: Any) -> str:
+    return "absent" if value is ABSENT else f"{value!r:.60}"

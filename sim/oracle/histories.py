@@ -1,0 +1,150 @@
+"""The history of one counter, register, set element or map key, and the values that it allows.
+
+Sets of operations are bit masks over the positions in a history. A receipt proves that a member
+has an operation. But the effect of an operation can also arrive within a later one, so every
+question has two answers: what is certain, and what is possible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+from coterie.sim.invariants.exemptions import Origin
+
+ABSENT = object()
+"""The value of a key that does not exist, and of a delete."""
+
+
+class Effect(Enum):
+    """What an operation does."""
+
+    ADD = auto()
+    """Adds an amount to a counter."""
+    WRITE = auto()
+    """Replaces the writes that its client had seen. A delete in a map writes `ABSENT`."""
+    REMOVE = auto()
+    """Cancels the additions and writes that its client had seen."""
+
+
+class Seen(NamedTuple):
+    """The operations whose effects a member has."""
+
+    certain: int
+    possible: int
+
+
+@dataclass(slots=True)
+class Operation:
+    """One operation of a client on one history."""
+
+    effect: Effect
+    value: Any
+    origin: Origin
+    seen: Seen
+    """What the client's member had at the time."""
+    timestamps: tuple[int, int] = (0, 0)
+    """The bounds of the timestamp that orders concurrent writes."""
+    expiry: tuple[float, float] = (float("inf"), float("inf"))
+    """The earliest and the latest time at which the write expires."""
+    may_be_rewritten: bool = False
+    """Whether the writer's clock was wrong, so that the writer may write the value again."""
+
+
+class History:
+    """The operations on one counter, register, flag, set element or map key."""
+
+    def __init__(self) -> None:
+        self.operations: list[Operation] = []
+        self.exemption = ""
+        """The reason why the guarantees allow any value here, if there is one."""
+
+    def seen(self, complete: int, partial: int) -> Seen:
+        """Return what a member has, given its receipts for whole operations and for parts."""
+        possible = complete | partial
+        for bit, operation in reversed([*self._numbered()]):
+            if possible & bit:
+                possible |= operation.seen.possible
+        return Seen(complete, possible)
+
+    def survivors(self, seen: Seen) -> Seen:
+        """Return the operations that no later operation has replaced or cancelled."""
+        dead = maybe_dead = unconfirmed = rewritten = 0
+        for bit, operation in self._numbered():
+            if operation.effect is Effect.ADD:
+                continue
+            maybe_dead |= operation.seen.possible
+            if operation.may_be_rewritten:
+                rewritten |= bit
+                maybe_dead = -1
+            if not seen.certain & bit:
+                unconfirmed |= operation.seen.possible
+            elif operation.effect is Effect.WRITE:
+                dead |= operation.seen.certain
+            else:
+                # A removal skips whatever an earlier operation had already removed.
+                dead |= operation.seen.certain & ~unconfirmed
+        return Seen(seen.certain & ~maybe_dead, seen.possible & ~dead | rewritten)
+
+    def allows_sum(self, seen: Seen, value: int, *, minimum: int | None = None) -> str:
+        """Return "" if a counter may read `value`, or else a description of the allowed values."""
+        live = self.survivors(seen)
+        total = sum(each.value for each in self._select(live.certain, Effect.ADD))
+        optional = [each.value for each in self._select(live.possible & ~live.certain, Effect.ADD)]
+        sums = {total}
+        for amount in optional:
+            sums |= {each + amount for each in sums}
+        if minimum is not None:
+            sums = {max(minimum, each) for each in sums}
+        if value in sums:
+            return ""
+        return f"{total}, plus any of {optional}" if optional else str(total)
+
+    def concurrent_values(self, seen: Seen) -> tuple[list[Any], list[Any]]:
+        """Return the values that must be present side by side, and the values that may be."""
+        live = self.survivors(seen)
+        required, allowed = ([w.value for w in self._select(mask, Effect.WRITE)] for mask in live)
+        return required, allowed
+
+    def winners(
+        self, seen: Seen, now: int | None, is_late: Callable[[Origin, Origin], bool]
+    ) -> Iterator[Any]:
+        """Yield the values that a last-writer-wins key may have.
+
+        Args:
+            seen: What the reader has.
+            now: The true time, or None if the reader's clock may be wrong.
+            is_late: Tells whether a put may have arrived after a delete was forgotten.
+        """
+        live = self.survivors(seen)
+        certain = [
+            write
+            for write in self._select(live.certain, Effect.WRITE)
+            if write.expiry[0] > (float("inf") if now is None else now) or _is_permanent(write)
+        ]
+        if not certain:
+            yield ABSENT
+        beaten = []
+        for write in self._select(live.possible, Effect.WRITE):
+            if now is not None and write.expiry[1] < now:
+                continue
+            if any(write.timestamps[1] < other.timestamps[0] for other in certain):
+                beaten.append(write)
+            else:
+                yield write.value
+        deletes = [w for w in self._select(-1, Effect.WRITE) if w.value is ABSENT]
+        for write in beaten:
+            if any(is_late(write.origin, delete.origin) for delete in deletes):
+                yield write.value
+
+    def _numbered(self) -> Iterator[tuple[int, Operation]]:
+        return ((1 << position, each) for position, each in enumerate(self.operations))
+
+    def _select(self, mask: int, effect: Effect) -> Iterator[Operation]:
+        return (each for bit, each in self._numbered() if mask & bit and each.effect is effect)
+
+
+def _is_permanent(write: Operation) -> bool:
+    return write.expiry[0] == float("inf")

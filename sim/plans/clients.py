@@ -1,0 +1,135 @@
+"""Translates the steps of a plan into operations for the oracle."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from coterie.crdt import CrdtError
+from coterie.sim.invariants.data import ACCOUNT, LEDGER, is_syncing
+from coterie.sim.machine.event_queue import nanoseconds
+from coterie.sim.oracle.checker import Cell, Change
+from coterie.sim.oracle.histories import ABSENT, Effect
+from coterie.sim.plans.actions import SESSIONS, place
+from coterie.sim.plans.plan import Step
+from coterie.sim.simulation import Simulation
+from coterie.sim.value_paths import Place
+
+SIGNS = {"increment": 1, "decrement": -1, "transfer": 0}
+"""The sign with which a step adds its amount to a counter."""
+
+UNKNOWN_TTL = -1
+
+
+class Client:
+    """The client that performs one step. Create it immediately before the step."""
+
+    def __init__(self, sim: Simulation, step: Step) -> None:
+        self._step = step
+        self._host = host = sim._hosts[step.arguments["node"]]
+        self._oracle, self._now = sim._world.watch.oracle, sim._world.queue.now
+        self._peer = host.process
+        self._oracle.prepare(host)
+        self._updates = self._peer.context().last(self._peer.store.replica)
+        self._before = {cell: self._read(cell) for cell in self._scope()}
+
+    def done(self) -> None:
+        """Record the step, which has had an effect."""
+        step, replica = self._step, self._peer.store.replica
+        given = step.arguments
+        if step.do == "expire":
+            if "seconds" in given:
+                self._oracle.expires(given["name"], self._now + nanoseconds(given["seconds"], ""))
+            return
+        updates = replica, self._updates + 1, self._peer.context().last(replica)
+        if updates[1] > updates[2]:
+            return  # the call changed nothing
+        syncing = is_syncing(self._peer.store)
+        self._oracle.record(self._host, [*self._changes()], updates, self._now, is_syncing=syncing)
+        if SIGNS.get(step.do, 1) < 1 and (where := place(step.do, given)).kind == "bounded":
+            self._oracle.spent(self._host, where, given["amount"], self._now)
+
+    def _scope(self) -> Iterator[Cell]:
+        """Yield the cells that a step may change whose arguments do not name each cell."""
+        do, given, cells = self._step.do, self._step.arguments, self._oracle.histories
+        if do == "undelete":
+            yield from cells
+        elif do == "clear":
+            yield from (cell for cell in cells if cell.place == place(do, given))
+        elif do == "delete" and (outer := place(do, given)).kind == "ormap":
+            yield from (cell for cell in cells if outer.holds(cell.place, given["key"]))
+        elif do in ("drop", "erase"):
+            key, outer = given.get("key"), Place("ormap", given["name"])
+            for cell in cells:
+                is_entry = cell.key == key and not cell.place.path
+                if cell.place.name == outer.name and (
+                    key is None or is_entry or outer.holds(cell.place, key)
+                ):
+                    yield cell
+
+    def _changes(self) -> Iterator[Change]:
+        do, given = self._step.do, self._step.arguments
+        if do == "undelete":
+            yield from self._undeleted()
+        elif do == "visit":
+            cell, ttl = Cell(Place("map", SESSIONS), given["visitor"]), given["seconds"]
+            yield Change(cell, Effect.WRITE, self._read(cell), nanoseconds(ttl, "seconds"))
+        elif do == "move":
+            amount, accounts = given["amount"], (given["source"], given["target"])
+            for account, change in zip(accounts, (-amount, amount), strict=True):
+                yield Change(Cell(Place("counter", ACCOUNT + account)), Effect.ADD, change)
+            for key, noted in (("in", amount), ("out", -amount)):
+                yield Change(Cell(Place("map", LEDGER), key), Effect.WRITE, noted)
+        elif do in ("clear", "drop", "erase") or given.get("type") == "ormap":
+            yield from self._removed()
+        else:
+            yield from _simple_changes(do, place(do, given), given)
+
+    def _removed(self) -> Iterator[Change]:
+        for cell, before in self._before.items():
+            if cell.place.kind in ("gcounter", "bounded"):
+                self._oracle.histories[cell].exemption = "a counter without resets was dropped"
+            elif cell.place.kind != "map" or before is not ABSENT:  # tombstones stay
+                yield Change(cell, Effect.REMOVE)
+
+    def _undeleted(self) -> Iterator[Change]:
+        for cell, before in self._before.items():
+            after, kind = self._read(cell), cell.place.kind
+            if after is ABSENT or after == before:
+                continue
+            if kind in ("gcounter", "bounded"):
+                self._oracle.histories[cell].exemption = "a counter without resets was dropped"
+            elif kind == "counter":
+                yield Change(cell, Effect.ADD, after)
+            else:
+                ttl = UNKNOWN_TTL if cell.place.name == SESSIONS else None
+                yield Change(cell, Effect.WRITE, after[0] if kind == "mvregister" else after, ttl)
+
+    def _read(self, cell: Cell) -> Any:
+        with suppress(CrdtError):  # a value of another type is there
+            value = cell.place.open(self._peer)
+            if cell.key is None:
+                return value.value
+            return cell.key in value if cell.place.kind == "set" else value.get(cell.key, ABSENT)
+        return ABSENT
+
+
+def _simple_changes(do: str, where: Place, given: Any) -> Iterator[Change]:
+    """Yield the changes of a step whose arguments name each cell."""
+    match do:
+        case "increment" | "decrement" | "transfer":
+            yield Change(Cell(where), Effect.ADD, SIGNS[do] * given["amount"])
+        case "reset" | "disable":
+            yield Change(Cell(where), Effect.REMOVE)
+        case "enable" | "assign":
+            yield Change(Cell(where), Effect.WRITE, given.get("value", True))
+        case "add":
+            yield Change(Cell(where, given["element"]), Effect.WRITE, value=True)
+        case "discard" | "remove":
+            yield Change(Cell(where, given["element"]), Effect.REMOVE)
+        case "put" | "delete":
+            yield Change(Cell(where, given["key"]), Effect.WRITE, given.get("value", ABSENT))
+        case "update":
+            for key, value in given["entries"].items():
+                yield Change(Cell(where, key), Effect.WRITE, value)

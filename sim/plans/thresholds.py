@@ -1,0 +1,93 @@
+"""The size and time thresholds that a plan can lower.
+
+Much of the protocol runs only above a threshold: with more than a thousand keys, or after ten
+minutes. A random plan has a hundred keys and lasts a minute, so it lowers the thresholds instead.
+They are module constants rather than settings, and are replaced while the plan runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from coterie.sim.errors import SimError
+from coterie.sim.machine.event_queue import nanoseconds
+
+
+class Threshold(NamedTuple):
+    """A constant of the protocol, and the range from which random plans draw it."""
+
+    constants: str
+    """Every place that defines or imports the constant, as `module.NAME`, separated by spaces."""
+    low: int | float
+    """The minimum. A float makes the threshold a duration in seconds."""
+    high: int | float
+
+
+THRESHOLDS: Mapping[str, Threshold] = {
+    "range_hash_min_keys": Threshold("gossip.data.comparisons.FEW_KEYS", 1, 30),
+    "range_keys": Threshold("gossip.data.comparisons.RANGE_KEYS", 2, 12),
+    "fetched_keys": Threshold("gossip.data.comparisons.FETCHED_KEYS", 4, 60),
+    "newcomer_max_keys": Threshold("crdt.leaf_hashes.FEW_HERE", 1, 30),
+    "hashed_keys": Threshold(
+        "gossip.data.range_hashes.STEP_KEYS gossip.data.comparisons.STEP_KEYS"
+        " gossip.data.differences.STEP_KEYS",
+        8,
+        64,
+    ),
+    "response_keys": Threshold("gossip.data.differences.ANSWER_KEYS", 8, 64),
+    "bulk_keys": Threshold("gossip.data.differences.BULK_KEYS", 2, 30),
+    "truncated_events": Threshold("crdt.store.CUT_AT_ONCE", 2, 30),
+    "baseline_replicas": Threshold("crdt.store.WIDE gossip.data.baselines.WIDE", 1, 4),
+    "direct_datagrams": Threshold("gossip.data.replication.DIRECT_DATAGRAMS", 1, 8),
+    "push_datagrams": Threshold("gossip.data.replication.PUSH_DATAGRAMS", 1, 4),
+    "pruned_keys": Threshold("gossip.data.replication.PRUNED", 1, 10),
+    "expired_keys": Threshold("gossip.data.endings.ENDED_AT_ONCE", 1, 4),
+    "scanned_values": Threshold("gossip.data.rights.LOOKED_AT", 2, 8),
+    "backup_keys": Threshold("crdt.backup.TAKEN_AT_ONCE crdt.backup.PIECE_KEYS", 2, 30),
+    "admission_requests": Threshold("gossip.admission.ASKED_AT_ONCE", 1, 3),
+    "counter_parts": Threshold(
+        "crdt.counter.ENDED_PARTS_MAX gossip.data.counter_parts.BOOTS", 1, 4
+    ),
+    "repair_after": Threshold("gossip.data.replication.REPAIR_AFTER", 1.0, 5.0),
+    "exited_member_wait": Threshold("gossip.data.stability.ENDED_FOR", 0.5, 5.0),
+    "expired_retention": Threshold("gossip.data.endings.KEEP", 5.0, 20.0),
+    "clock_trusted_after": Threshold(
+        "gossip.common_clock.EVEN_FOR gossip.common_clock.ASK_EVERY", 5.0, 20.0
+    ),
+    "session_key_lifetime": Threshold("gossip.peer.RENEW_AFTER", 20.0, 60.0),
+}
+"""The thresholds by their names in plans."""
+
+
+def checked(overrides: Mapping[str, Any]) -> dict[str, int]:
+    """Return the thresholds in the units of their constants.
+
+    Raises:
+        SimError: A name is unknown, or a value is below the minimum of its threshold.
+    """
+    values = {}
+    for name, value in overrides.items():
+        if name not in THRESHOLDS:
+            raise SimError(f"thresholds: unknown name {name!r}; known are {', '.join(THRESHOLDS)}")
+        low = THRESHOLDS[name].low
+        if type(value) not in (int, type(low)) or not value >= low:
+            raise SimError(f"thresholds: {name} must be a number from {low}, not {value!r}")
+        values[name] = nanoseconds(value, f"thresholds: {name}") if type(low) is float else value
+    return values
+
+
+@contextmanager
+def lowered(overrides: Mapping[str, Any]) -> Iterator[None]:
+    """Replace the constants of these thresholds while the block runs."""
+    with ExitStack() as patches:
+        for name, value in checked(overrides).items():
+            for place in THRESHOLDS[name].constants.split():
+                module, _, constant = place.rpartition(".")
+                patches.enter_context(
+                    patch.object(import_module(f"coterie.{module}"), constant, value)
+                )
+        yield

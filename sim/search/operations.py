@@ -1,0 +1,104 @@
+"""The settings of nodes and the maintenance operations in random plans."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from random import Random
+from typing import Any
+
+from coterie.sim.plans.distributions import amount, between, moment
+from coterie.sim.plans.plan import Step
+from coterie.sim.plans.workload import KEYS, words
+
+OPERATION = 0.15
+"""Probability of each kind of operation in a plan."""
+
+Add = Callable[..., None]
+"""Adds a step with the given action and arguments, at a random node, some time after the last."""
+
+
+def settings(
+    random: Random, names: Sequence[str], seconds: float, faults: Collection[str]
+) -> list[Step]:
+    """Draw nodes that have no disk, no name or little memory, or that join late."""
+    steps: list[Step] = []
+
+    def configure(share: float, nodes: Sequence[str], **setting: Any) -> list[str]:
+        chosen = random.sample(nodes, random.randint(1, len(nodes)))
+        chosen = chosen if random.random() < share else []
+        steps.extend(Step(0.0, "configure", {"node": node, **setting}) for node in chosen)
+        return chosen
+
+    configure(0.08, names, memory_limit=amount(random, 200, 5000))
+    configure(0.1, names, expects_all=True)
+    if "expulsion" in faults:  # it lets only known keys in
+        return steps
+    configure(0.12, names, diskless=True)
+    configure(0.08, names, hostname="web")
+    late = configure(0.15, names[len(names) // 2 :], late=True)
+    return steps + [Step(moment(random, 1.0, seconds), "restart", {"node": node}) for node in late]
+
+
+def operations(random: Random, names: Sequence[str], seconds: float) -> list[Step]:
+    """Draw backups, erasures, expiring names, large values and cache invalidations."""
+    steps: list[Step] = []
+    at = 0.0
+
+    def add(do: str, **arguments: Any) -> None:
+        nonlocal at
+        at = round(at + between(random, 0.01, seconds / 4), 3)
+        if at < seconds:
+            steps.append(Step(at, do, {"node": random.choice(names), **arguments}))
+
+    for draw in (_backups, _erasures, _expiring_names, _large_values, _invalidations):
+        if random.random() < OPERATION:
+            at = random.uniform(0.5, seconds / 2)
+            draw(random, add)
+    return steps
+
+
+def _backups(random: Random, add: Add) -> None:
+    for _ in range(random.randint(1, 3)):
+        add("backup", name="nightly")
+        add("restore", name="nightly")
+        if random.random() < 0.4:
+            add("undelete", name="nightly")
+
+
+def _erasures(random: Random, add: Add) -> None:
+    for _ in range(random.randint(1, 4)):
+        key = random.randrange(KEYS // 4)
+        add(
+            "erase",
+            **random.choice(
+                [
+                    {"name": random.choice(["settings", "shopping", "catalogue"])},
+                    {"name": "settings", "key": f"cardamom-{key}"},
+                    {"name": "shopping", "key": f"marmalade-{key}"},
+                    {"name": "catalogue", "key": f"aisle-{key % 2}"},
+                    {"name": "downloads"},
+                ]
+            ),
+        )
+
+
+def _expiring_names(random: Random, add: Add) -> None:
+    for _ in range(random.randint(1, 2)):
+        add("add", name="coupons", element=f"coupon-{random.randrange(3)}")
+        add("expire", name="coupons", seconds=round(between(random, 1.0, 300.0), 1))
+        if random.random() < 0.2:
+            add("expire", name="coupons")
+
+
+def _large_values(random: Random, add: Add) -> None:
+    add("update", name="prices", entries={f"item-{n}": n for n in range(amount(random, 20, 150))})
+    for _ in range(random.randint(1, 3)):
+        add("put", name="prices", key=f"item-{random.randrange(3)}", value=words(random, 20_000))
+
+
+def _invalidations(random: Random, add: Add) -> None:
+    for _ in range(random.randint(1, 4)):
+        add(
+            "invalidate",
+            **({"key": f"page-{random.randrange(3)}"} if random.random() < 0.7 else {}),
+        )

@@ -1,0 +1,276 @@
+"""Stories: sequences of faults, with bursts of operations on the same few keys in between.
+
+Bugs in garbage collection need several things in the right order: a write that only one member has,
+an absence, a change of the same key elsewhere, and a return. Independent faults almost never line
+up like that. A story draws each phase at random, but keeps the phases in that order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any
+
+from coterie.sim.plans.distributions import amount, between, chance
+from coterie.sim.plans.plan import Step
+
+BOOTS_MAX = 40
+"""The maximum number of restarts in one story."""
+
+
+class Story:
+    """A list of steps under construction, and its current time."""
+
+    def __init__(self, random: Random, names: Sequence[str], subjects: Sequence[str]) -> None:
+        self.random = random
+        self.names = [*names]
+        self.subject = random.choice(subjects)
+        """The key of `OPERATIONS` for the operations in this story."""
+        self.at = round(random.uniform(1.0, 5.0), 3)
+        self.steps: list[Step] = []
+
+    def do(self, do: str, **arguments: Any) -> None:
+        """Add a step at the current time."""
+        self.steps.append(Step(self.at, do, arguments))
+
+    def wait(self, low: float, high: float) -> None:
+        """Let a random time pass."""
+        self.at = round(self.at + between(self.random, low, high), 3)
+
+    def maybe(self, probability: float) -> bool:
+        """Return True with this probability."""
+        return self.random.random() < probability
+
+    def shuffled(self, without: str = "") -> list[str]:
+        """Return the nodes in a random order."""
+        names = [name for name in self.names if name != without]
+        return self.random.sample(names, len(names))
+
+    def burst(self, nodes: Sequence[str], most: int = 4) -> None:
+        """Add a few operations at these nodes."""
+        for _ in range(self.random.randint(1, most)):
+            OPERATIONS[self.subject](self, self.random.choice(nodes))
+            self.wait(0.001, 0.05)
+
+    def isolate(self, node: str) -> None:
+        """Cut a node off, until `heal`."""
+        shape = self.random.choice(["isolate", "isolate", "mute"])
+        rejects = {"refuses": True} if self.maybe(0.25) else {}
+        self.do("sever", name="story", shape=shape, nodes=[node, *self.shuffled(node)], **rejects)
+
+    def heal(self) -> None:
+        """End the cut that `isolate` began."""
+        self.do("mend", name="story")
+
+    def stop(self, node: str, graceful: float) -> None:
+        """Stop a process: with the probability `graceful` it leaves, and otherwise it crashes."""
+        if self.maybe(graceful):
+            handover = {"handover": chance(self.random, 0.5, 4.0)} if self.maybe(0.2) else {}
+            self.do("leave", node=node, **handover)
+        else:
+            self.do("crash", node=node, **({"power": True} if self.maybe(0.3) else {}))
+
+
+# Operations.
+
+
+def _count(story: Story, node: str) -> None:
+    do = story.random.choice(["increment"] * 4 + ["decrement"] + ["reset"] * 2)
+    given = {} if do == "reset" else {"amount": story.random.randint(1, 999)}
+    story.do(do, node=node, name="visitors", **given)
+
+
+def _put_or_delete(story: Story, node: str) -> None:
+    given = {"node": node, "name": "settings", "key": f"contested-{story.random.randrange(2)}"}
+    if story.maybe(0.5):
+        story.do("put", **given, value=story.random.randrange(10**6))
+    else:
+        story.do("delete", **given)
+
+
+def _trade(story: Story, node: str) -> None:
+    do = story.random.choice(["increment", "increment", "decrement", "transfer"])
+    given = {"to": story.shuffled(node)[0]} if do == "transfer" else {"type": "bounded"}
+    story.do(do, node=node, name="tickets", amount=story.random.randint(1, 9), **given)
+
+
+def _visit(story: Story, node: str) -> None:
+    visitor, ttl = f"regular-{story.random.randrange(6)}", between(story.random, 5.0, 600.0)
+    story.do("visit", node=node, visitor=visitor, seconds=round(ttl, 1))
+
+
+def _pay(story: Story, node: str) -> None:
+    for _ in range(4):
+        story.do("hit", node=node, name="payments", exact=True, per=20.0)
+        story.wait(0.005, 0.02)
+
+
+OPERATIONS: dict[str, Callable[[Story, str], None]] = {
+    "counter": _count,
+    "map": _put_or_delete,
+    "rights": _trade,
+    "sessions": _visit,
+    "limit": _pay,
+}
+"""For each subject, a function that adds one operation at a node."""
+
+
+# Stories.
+
+
+def absence(random: Random, names: Sequence[str]) -> list[Step]:
+    """Draw a member that goes away with unsent writes, and returns after the others moved on."""
+    story = Story(random, names, ["counter", "counter", "map", "map", "map", "rights", "rights"])
+    absent, *others = story.shuffled()
+    story.burst(story.names, 6)
+    story.burst([absent])
+    story.wait(0.3, 1.5)
+    is_cut_off = story.maybe(0.8)
+    if is_cut_off:
+        story.isolate(absent)
+    story.burst([absent])
+    if not is_cut_off or story.maybe(0.75):
+        story.wait(0.001, 0.5)
+        story.stop(absent, graceful=0.4)
+        if story.maybe(0.4):  # a second member stops before it notices
+            story.burst(others[:1])
+            story.stop(others[0], graceful=0.8)
+        story.wait(0.1, 4.0)
+        if story.maybe(0.7):
+            story.heal()
+    for _ in range(random.randint(1, 3)):
+        story.burst(others)
+        story.wait(1.0, 4.0)
+        if story.maybe(0.3):
+            story.do("force_leave", node=random.choice(others), who=absent)
+        if story.maybe(0.3):
+            _replace(story, random.choice(others), lose_disk=story.maybe(0.4))
+    for node in story.shuffled():
+        story.do("restart", node=node)
+        story.burst([node], 1)
+        story.wait(0.01, 3.0)
+    story.heal()
+    story.burst(story.names)
+    return story.steps
+
+
+def _replace(story: Story, node: str, *, lose_disk: bool = False) -> None:
+    story.stop(node, graceful=0.85)
+    story.wait(0.15, 0.6)
+    story.do("restart", node=node, **({"lose_disk": True} if lose_disk else {}))
+    story.wait(0.01, 0.4)
+
+
+def restarts(random: Random, names: Sequence[str]) -> list[Step]:
+    """Draw dozens of restarts, during some of which another member is away."""
+    story = Story(random, names, ["counter", "counter", "counter", "rights"])
+    bystander, *others = story.shuffled()
+    restarted = others[: random.randint(1, len(others))]
+    boots = amount(random, 4, BOOTS_MAX)
+    goes, returns = sorted(random.sample(range(boots + 1), 2))
+    story.burst([bystander])
+    for boot in range(boots):
+        if boot == goes and story.maybe(0.5):
+            story.isolate(bystander)
+            story.burst([bystander])
+        elif boot == goes:
+            story.stop(bystander, graceful=0.7)
+        if boot == returns:
+            story.heal()
+            story.do("restart", node=bystander)
+        node = random.choice(restarted)
+        story.burst([node], 2)
+        _replace(story, node, lose_disk=story.maybe(0.03))
+    story.heal()
+    story.do("restart", node=bystander)
+    story.burst(story.names)
+    return story.steps
+
+
+def full_stop(random: Random, names: Sequence[str]) -> list[Step]:
+    """Draw a shutdown of the whole cluster, after which members may start from snapshots."""
+    story = Story(random, names, ["counter", "counter", "counter", "counter", "rights"])
+    order = story.shuffled()
+    for node in order:
+        story.burst([node], 2)
+    story.wait(0.2, 1.0)
+    one_by_one = story.maybe(0.6)
+    for node in order:
+        story.do("leave", node=node)
+        if one_by_one:
+            story.wait(0.2, 0.6)
+    story.wait(1.0, 3.0)
+    for node in order:
+        story.do("snapshot", node=node, name=f"stopped {node}")
+    _start_all(story, {})
+    for _ in range(random.randint(0, 2)):
+        has_power = story.maybe(0.4)
+        rolled_back = order[-1:] if story.maybe(0.6) else story.shuffled()[: len(order) // 2 + 1]
+        for node in order if story.maybe(0.7) else rolled_back:
+            story.do("crash", node=node, **({} if has_power else {"power": True}))
+        if story.maybe(0.5):
+            story.isolate(random.choice(order))
+        story.wait(0.05, 0.5)
+        _start_all(story, {node: f"stopped {node}" for node in rolled_back if story.maybe(0.8)})
+        if story.maybe(0.3):
+            story.wait(10.0, 12.0)  # a member stops waiting for the others after ten seconds
+            story.burst(order, 6)
+        story.heal()
+    return story.steps
+
+
+def _start_all(story: Story, snapshots: dict[str, str]) -> None:
+    is_staggered = story.maybe(0.3)
+    for node in story.shuffled():
+        story.do(
+            "restart", node=node, **({"snapshot": snapshots[node]} if node in snapshots else {})
+        )
+        if is_staggered:
+            story.burst([node], 1)
+            story.wait(0.05, 1.5)
+    story.wait(0.03, 1.5)
+    for node in story.shuffled():
+        story.do("increment", node=node, name="visitors", amount=story.random.randint(1, 999))
+    story.burst(story.names, 2)
+
+
+def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
+    """Draw a member whose clock is wrong when it starts, or while others restart or are cut off."""
+    story = Story(random, names, ["sessions", "sessions", "limit"])
+    node, *others = story.shuffled()
+    error = chance(random, 3.0, 1e6) * random.choice([1, -1])
+    if story.subject == "limit":
+        story.at = round(random.uniform(20.0, 23.0), 3)  # the first window is not usable
+        story.isolate(others[0])
+    story.burst([node], 8)
+    story.heal()
+    story.burst(story.names)
+    story.wait(0.1, 1.0)
+    if story.maybe(0.8):
+        story.stop(node, graceful=0.3)
+        story.wait(0.1, 0.5)
+    story.do("jump", node=node, seconds=error)
+    story.do("restart", node=node, **({"lose_disk": True} if story.maybe(0.4) else {}))
+    for _ in range(1 if story.subject == "limit" else random.randint(1, 3)):
+        story.wait(0.05, 1.0)
+        story.burst(story.names)
+        if story.subject == "sessions":
+            story.wait(0.5, 8.0)
+            if story.maybe(0.4):
+                story.isolate(node)
+            elif story.maybe(0.5):
+                _replace(story, random.choice(others))
+    story.do("jump", node=node, seconds=-error)
+    story.heal()
+    story.wait(0.1, 2.0)
+    story.burst([node], 8)
+    return story.steps
+
+
+STORIES: dict[Callable[[Random, Sequence[str]], list[Step]], int] = {
+    absence: 4,
+    restarts: 2,
+    full_stop: 3,
+    wrong_clock: 2,
+}
+"""Each story with its weight."""
