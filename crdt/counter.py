@@ -1,20 +1,19 @@
 """Counters that count every change exactly once, also across resets.
 
-A counter has one leaf for each replica that changed it, under that replica's name. The payload is
-the replica's totals so far. They only grow, so concurrent payloads of a leaf are joined with max,
-number by number; that is exact because only this one replica adds to them.
+A counter consists of *parts*, one leaf each, and each part has one writer. The payload is the
+writer's totals so far. Totals only grow, so concurrent payloads of a leaf are joined with max, number
+by number. A part is named after its replica, except that a `PNCounter` in a cluster has one part for
+each lane (`lanes.py`).
 
 A `PNCounter` also keeps how much of each total resets have seen; its value is the sum of the rest.
 So a reset subtracts exactly the changes that it has seen, concurrent increments survive, and two
 concurrent resets subtract nothing twice. In return, a leaf stays as a tombstone when all of it was
-reset: one for each replica that ever changed the counter, until garbage collection.
+reset, until garbage collection.
 
-**Parts of replicas that have ended.** Each boot of a node is a replica, so a counter would have one
-more leaf for each. Another replica *takes over* such parts: it adds their amounts to its own part,
-and notes in each leaf which places of its own totals these have. The leaf then counts what is left
-of it, less what is visible at those places. So the value is right whatever else happens meanwhile:
-two replicas take over the same part, a reset sees only one of the two leaves, the replica has not
-ended after all. When all have seen it and the leaf counts nothing any more, it is removed.
+**Take-over marks.** Releases up to 0.3.0 added the parts of exited replicas to a running replica's
+part, and marked each such part with the range of the totals to which it had gone. No marks are
+written any more, but stored ones are still read: a marked part counts what is left of it, less what
+is visible in those ranges.
 
 **A `BoundedCounter` is never below zero**, on any replica, in any partition. Its value is divided
 among the replicas as *rights*. A replica may subtract as much as it has rights to, without
@@ -33,14 +32,16 @@ invariants" (2015).
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Hashable, Iterable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
-from .context import CausalContext
 from .door import REFUSED, changes
 from .errors import CrdtError, InsufficientRights, OutOfRange
-from .fragment import Entry, NewWrite, Payload, dots
+from .fragment import Entry, Payload
 from .kernel import check_replica
+from .keys import after_prefix
+from .lanes import SEPARATOR
 from .replicated import Delta, Replicated
 from .schema import Kind
 
@@ -58,10 +59,14 @@ Place = tuple[str, int, int, int, int]
 how many it added, and both for decrements.
 """
 
-ENDED_PARTS_MAX = 16
-"""The parts of ended replicas that a counter may have before they are taken over. Each
-costs two events, and some hundred bytes as long as it stays.
-"""
+FEW_PARTS = 8
+"""The maximum number of parts that a read adds up. A counter with more parts caches its sums."""
+
+VALUE, MAGNITUDE = 0, 1
+"""The sums that every counter has: its value, and all its changes regardless of their direction."""
+
+Terms = Iterable[tuple[Hashable, int]]
+"""What one part contributes to the sums of its counter, each amount with the name of its sum."""
 
 
 def check_amount(n: int) -> None:
@@ -79,15 +84,54 @@ def check_total(*totals: int) -> None:
             raise OutOfRange("a counter's total cannot pass 63 bits")
 
 
-class Counter(Replicated):
-    """What counters of one part for each replica have in common."""
+class Sums:
+    """The sums over the parts of one counter, adjusted for each part that changes."""
 
-    __slots__ = ("_others",)
+    __slots__ = ("_entries", "_kind", "_parts", "_start", "marked", "of", "taken_over")
+
+    def __init__(self, kind: type[Counter], entries: Mapping[bytes, Entry], prefix: bytes) -> None:
+        self._kind = kind
+        self._entries = entries
+        self._start = len(prefix)
+        self._parts: dict[bytes, Entry] = {}
+        self.of: dict[Hashable, int] = {VALUE: 0, MAGNITUDE: 0}
+        self.marked: dict[bytes, None] = {}
+        """The keys of the parts with take-over marks."""
+        self.taken_over: int | None = 0
+        """How much of the marked parts also counts elsewhere, or None if that has to be computed."""
+
+    def __len__(self) -> int:
+        return len(self._parts)
+
+    def update(self, key: bytes) -> None:
+        """Account for the current state of a part."""
+        kind, name, sums = self._kind, key[self._start :], self.of
+        before, after = self._parts.pop(key, ()), self._entries.get(key, ())
+        if after and kind.visible(after):
+            self._parts[key] = after
+        else:
+            after = ()
+        for sign, entry in ((-1, before), (1, after)):
+            for which, amount in kind._terms(name, entry) if entry else ():
+                sums[which] = sums.get(which, 0) + sign * amount
+        # Marks refer only to parts that are named after a replica.
+        if key in self.marked or (self.marked and SEPARATOR not in name):
+            self.marked.pop(key, None)
+            self.taken_over = None
+        if after and issubclass(kind, PNCounter) and len(_joined(after)) > 4:
+            self.marked[key], self.taken_over = None, None
+
+
+class Counter(Replicated):
+    """The base class of counters, which consist of parts."""
+
+    __slots__ = ("_magnitude", "_part")
 
     def forget(self) -> None:
         """Forget what is known of the keys."""
         super().forget()
-        self._others = (-1, 0)
+        self._magnitude = (-1, 0)
+        self._part: tuple[str | None, bytes] = ("", b"")
 
     @classmethod
     def check_key(cls, key: bytes) -> Kind:
@@ -101,19 +145,34 @@ class Counter(Replicated):
 
     @staticmethod
     @abstractmethod
-    def _total(entry: Entry) -> int:
-        """All changes of one replica, upwards and downwards."""
+    def _terms(name: bytes, entry: Entry) -> Terms:
+        """Return what the part of this name contributes to the sums."""
 
-    def _total_of_others(self) -> int:
-        """The visible changes of the other replicas, added up once after each join."""
+    def _parts(self) -> Sums | list[bytes]:
+        """Return the cached sums, or the keys of the parts if there are only a few."""
         kernel = self._kernel
-        joined, others = self._others
-        if joined != kernel.joined:
-            joined = kernel.joined
-            own = kernel.entries.get(self._prefix + kernel.replica.encode())
-            others = sum(self._total(entry) for entry in self._leaves() if entry is not own)
-            self._others = joined, others
-        return others
+        if not self._prefix and len(kernel.entries) <= FEW_PARTS:
+            return [*kernel.entries]
+        make = partial(Sums, type(self), kernel.entries, self._prefix)
+        return kernel.order.aggregate(self._prefix, make, FEW_PARTS)
+
+    def _sum(self, which: Hashable) -> int:
+        """Return one of the sums over all parts."""
+        parts = self._parts()
+        if isinstance(parts, Sums):
+            return parts.of.get(which, 0)
+        entries, start = self._kernel.entries, len(self._prefix)
+        terms = (self._terms(key[start:], entries.get(key, ())) for key in parts)
+        return sum([amount for each in terms for name, amount in each if name == which])
+
+    def _magnitude_at_last_merge(self) -> int:
+        """Return the sum of all changes, up and down, as of the last merge or later."""
+        joined, magnitude = self._magnitude
+        if joined != self._kernel.joined:
+            joined = self._kernel.joined
+            magnitude = self._sum(MAGNITUDE)
+            self._magnitude = joined, magnitude
+        return magnitude
 
 
 class GCounter(Counter):
@@ -141,14 +200,19 @@ class GCounter(Counter):
         full = self._prefix + self.replica.encode()
         entry = self._kernel.entries.get(full, ())
         mine = self._total(entry)
-        if self._total_of_others() + mine + n > LIMIT:
-            check_total(self.value + n)  # the others may have been deleted since
+        if self._magnitude_at_last_merge() + mine + n > LIMIT:  # an upper bound of the new value
+            check_total(self.value + n)
         return self._write(full, mine + n)
 
     @property
     def value(self) -> int:
         """The sum of all increments."""
-        return sum(self._total(entry) for entry in self._leaves())
+        return self._sum(VALUE)
+
+    @staticmethod
+    def _terms(name: bytes, entry: Entry) -> Terms:  # noqa: ARG004
+        total = GCounter._total(entry)
+        return (VALUE, total), (MAGNITUDE, total)
 
     @staticmethod
     def _total(entry: Entry) -> int:
@@ -202,8 +266,14 @@ class PNCounter(Counter):
     @property
     def value(self) -> int:
         """The sum of the changes that no reset has seen."""
-        value = 0
-        for entry in self._leaves():
+        parts, entries, value = self._parts(), self._kernel.entries, 0
+        if isinstance(parts, Sums):
+            if parts.taken_over is None:
+                marked = [_joined(entries.get(key, ())) for key in [*parts.marked]]
+                parts.taken_over = sum(self._shown_elsewhere(p) for p in marked if len(p) > 4)
+            return parts.of[VALUE] - parts.taken_over
+        for key in parts:
+            entry = entries.get(key, ())
             part = entry[0][3] if len(entry) == 1 else _joined(entry)
             value += part[0] - part[2] - part[1] + part[3]
             if len(part) > 4:
@@ -219,65 +289,27 @@ class PNCounter(Counter):
             shown -= max(0, min(down, down_from + down_by) - max(down_reset, down_from))
         return shown
 
-    @changes(answer=False)
-    def take_over(self, ended: Callable[[str], bool]) -> bool:
-        """Take over the parts of replicas that make no further changes, if there are more than
-        `ENDED_PARTS_MAX`; whether there were.
-        """
-        own = self._own_key()
-        parts = [
-            (key, part)
-            for key in self._keys()
-            if key != own and len(part := _joined(self._entry(key))) == 4 and ended(key.decode())
-        ]
-        if len(parts) <= ENDED_PARTS_MAX:
-            return False
-        mine = up, down, up_reset, down_reset = _joined(self._entry(own))
-        writes: list[NewWrite] = []
-        for key, part in parts:
-            more, less = part[0] - part[2], part[1] - part[3]
-            if up + more > LIMIT or down + less > LIMIT:
-                break
-            writes.append((self._prefix + key, (*part, ((own.decode(), up, more, down, less),)), 0))
-            up, down = up + more, down + less
-        if (up, down) != mine[:2]:
-            # First, so that a replica that has seen one of the others has seen it.
-            writes.insert(0, (self._prefix + own, (up, down, up_reset, down_reset), 0))
-        # Whole, because this replica's part now has what batches did to the others.
-        self._change(writes, whole=True)
-        return True
-
-    @changes(answer=False)
-    def drop_taken(self, stable: CausalContext) -> bool:
-        """Remove the parts that were taken over, if all replicas have seen that, in `stable`;
-        whether some are left.
-        """
-        taken = {key: part for key in self._keys() if len(part := _joined(self._entry(key))) > 4}
-        if not taken:
-            return False
-        needed = {place[0].encode() for part in taken.values() for place in part[4]}
-        gone = [
-            self._prefix + key
-            for key, (up, down, up_reset, down_reset, _) in taken.items()
-            if key not in needed and stable.covers(dots(self._entry(key)))
-            if up - up_reset - down + down_reset == self._shown_elsewhere(taken[key])
-        ]
-        self._change((), gone)
-        return len(gone) < len(taken)
-
     def _own_key(self) -> bytes:
-        """The key of this replica's part. One that was taken over is left alone: the others thought
-        that this replica had ended.
+        """Return the key of the part that this replica increments.
+
+        A part with a take-over mark is left alone: a member of release 0.3.0 has added it to its own.
         """
-        key = self.replica.encode()
-        while (entry := self._entry(key)) and len(_joined(entry)) > 4:
-            key += b"+"
-        return key
+        kernel, lanes = self._kernel, self._kernel.lanes
+        if lanes is None:
+            key = self._prefix + self.replica.encode()
+            while len(_joined(kernel.entries.get(key, ()))) > 4:
+                key += b"+"
+            return key
+        lanes.used, start = lanes.lane, self._prefix + lanes.prefix()
+        for key in kernel.order.listed(start, after_prefix(start)):
+            if len(_joined(kernel.entries[key])) == 4:
+                return key
+        return self._prefix + lanes.new_part()
 
     @staticmethod
-    def _total(entry: Entry) -> int:
-        """The increments and decrements of one replica, also those that a reset has seen."""
-        return sum(_joined(entry)[:2])
+    def _terms(name: bytes, entry: Entry) -> Terms:  # noqa: ARG004
+        up, down, up_reset, down_reset, *_ = entry[0][3] if len(entry) == 1 else _joined(entry)
+        return (VALUE, up - up_reset - down + down_reset), (MAGNITUDE, up + down)
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
@@ -313,22 +345,23 @@ class PNCounter(Counter):
             check_amount(down)
             return self._change([])
         kernel = self._kernel
-        full = self._prefix + kernel.replica.encode()
+        lane = None if kernel.lanes is None else kernel.lanes.lane
+        cached_lane, full = self._part
         entry = kernel.entries.get(full, ())
         part = entry[0][3] if len(entry) == 1 else _joined(entry)
-        if len(part) > 4:
-            full = self._prefix + self._own_key()
-            entry = kernel.entries.get(full, ())
-            part = _joined(entry)
+        if lane is not cached_lane or len(part) > 4 or (part[0] == part[2] and part[1] == part[3]):
+            full = self._own_key()
+            part = _joined(kernel.entries.get(full, ()))
+            self._magnitude, self._part = (-1, 0), (lane, full)
         raised, lowered, up_reset, down_reset = part
         raised += up
         lowered += down
         if raised > LIMIT or lowered > LIMIT:
             raise OutOfRange("a counter's total cannot pass 63 bits")
-        joined, others = self._others
+        joined, magnitude = self._magnitude
         if joined != kernel.joined:
-            others = self._total_of_others()
-        if others + raised + lowered > LIMIT:
+            magnitude = self._magnitude_at_last_merge()
+        if magnitude + raised + lowered > LIMIT:
             value = self.value  # beyond the range if replicas added much concurrently
             check_total(max(0, value + up) if up else min(0, value - down))
         return self._write(full, (raised, lowered, up_reset, down_reset))
@@ -453,21 +486,19 @@ class BoundedCounter(Counter):
 
     def rights_of(self, replica: str) -> int:
         """The amount that a replica may subtract, as far as this one knows."""
-        rows = self._rows()
-        row = rows.get(replica, _Row())
-        got = sum(n for row in rows.values() for to, n in row.handed if to == replica)
-        return max(0, row.added + got - row.taken - sum(n for _, n in row.handed))
+        return max(0, self._sum(replica))
 
     @property
     def value(self) -> int:
         """The increments less the decrements that this replica has seen, and at least 0."""
-        return max(0, sum(self._total(entry) for entry in self._leaves()))
+        return max(0, self._sum(VALUE))
 
     @staticmethod
-    def _total(entry: Entry) -> int:
-        """The increments of one replica less its decrements."""
-        row = _joined_row(entry)
-        return row.added - row.taken
+    def _terms(name: bytes, entry: Entry) -> Terms:
+        """Return the change of the value, and of the rights of each replica, by its name."""
+        added, taken, handed = entry[0][3] if len(entry) == 1 else _joined_row(entry)
+        kept = added - taken - sum([amount for _, amount in handed])
+        return (VALUE, added - taken), (name.decode(), kept), *handed
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:

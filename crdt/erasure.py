@@ -38,6 +38,24 @@ def keys_of(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
     return found
 
 
+def remove_counter_tombstones(store: Store, name: str, key: Any, *, prefix: bool) -> None:
+    """Remove the tombstones of erased counters, also in lanes that this replica does not own.
+
+    A tombstone has the name and the totals of its counter, and a lane without an owner would keep
+    it forever. Call this only when all members have seen the erasure.
+    """
+    start = escape(encode_key(name)) if prefix else close(encode_key(name))
+    if key is not None:
+        if type(key) not in (str, bytes):
+            return  # only the elements of sets have other types
+        start += bytes([ORMap.KIND]) + close(encode_key(key))
+    for tombstones in [*store.lanes.tombstones.values()] if store.lanes is not None else ():
+        erased = [each for each in tombstones if each.startswith(start)]
+        store.remove_tombstones(erased)
+        for each in erased:
+            del tombstones[each]
+
+
 def mark(store: Store) -> list[Any]:
     """Make an update that removes nothing, and return its dot.
 

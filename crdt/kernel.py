@@ -66,6 +66,7 @@ from .fragment import (
     union,
 )
 from .keys import after_prefix
+from .lanes import LaneWriter
 from .order import KeyOrder
 from .paths import walk
 from .schema import Kind
@@ -131,6 +132,8 @@ class Kernel:
         self.order = KeyOrder(self.shown, self.entries.keys, self._steps, self.ends.hide)
         self.replica_of: Callable[[str], str] = lambda name: name
         """The replica that users mean by a name: in a cluster, they know members."""
+        self.lanes: LaneWriter | None = None
+        """In a cluster, the lane in which this replica increments counters."""
         self.joined = 0
         """Changes with each join: only then do the leaves of other replicas grow."""
         self._joins = 0

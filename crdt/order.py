@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, islice, repeat, starmap
-from typing import TypeVar
+from typing import Any, Protocol, TypeVar
 
 from sortedcontainers import SortedList
 
@@ -44,10 +44,23 @@ class Name:
 Names = dict[bytes, Name]
 
 
+class Aggregate(Protocol):
+    """A result that is computed from the leaves under one prefix, such as the sum of a counter."""
+
+    def update(self, key: bytes) -> None:
+        """Account for the current state of a leaf that may have changed."""
+
+    def __len__(self) -> int:
+        """Return the number of leaves that contribute."""
+
+
+A = TypeVar("A", bound=Aggregate)
+
+
 class Index:
     """Keys in order."""
 
-    __slots__ = ("keys", "names", "noted", "rest", "times_taken")
+    __slots__ = ("aggregates", "keys", "names", "noted", "prefix_lengths", "rest", "times_taken")
 
     def __init__(self) -> None:
         self.keys: SortedList[bytes] = SortedList()
@@ -59,6 +72,9 @@ class Index:
         """The keys that have changed since."""
         self.times_taken = 0
         """How often a reader has taken it to change it."""
+        self.aggregates: dict[bytes, Any] = {}
+        """The aggregates by prefix. They are brought up to date together with the keys."""
+        self.prefix_lengths: frozenset[int] = frozenset()
 
 
 class KeyOrder:
@@ -154,6 +170,29 @@ class KeyOrder:
             names = {} if name is None else name.below.get(prefix[middle:end], {})
         return len(names)
 
+    def aggregate(self, prefix: bytes, make: Callable[[], A], few: int) -> A | list[bytes]:
+        """Return the aggregate of the keys under `prefix`, or the keys if there are at most `few`.
+
+        The first call builds the aggregate with `make`. Later calls cost only as much as has changed.
+        """
+        index = self._current()
+        aggregate: A | None = index.aggregates.get(prefix)
+        if aggregate is not None:
+            return aggregate
+        times_taken, keys = index.times_taken, self.listed(prefix, after_prefix(prefix))
+        if len(keys) <= few:
+            return keys
+        aggregate = make()
+        for key in keys:
+            aggregate.update(key)
+        index.prefix_lengths |= {len(prefix)}
+        try:
+            index.aggregates[prefix] = aggregate
+        finally:
+            if index.times_taken != times_taken:  # another reader has consumed changes meanwhile
+                index.aggregates.pop(prefix, None)
+        return aggregate
+
     def range(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
         """The keys from `low` to before `high`, in order; to the end when that is None."""
         keys = self._current().keys
@@ -204,7 +243,7 @@ class KeyOrder:
                 return index
         index = self._take()
         if index.rest is None or len(index.rest) * REBUILD > len(everything):
-            index.names = None
+            index.names, index.aggregates, index.prefix_lengths = None, {}, frozenset()
             index.keys = SortedList(filter(self._shown, list(everything)))
         else:
             self._look_at(index, index.rest)
@@ -236,6 +275,12 @@ class KeyOrder:
                 (keys.add if shown else keys.remove)(key)
                 if index.names is not None:
                     self._tally(index.names, key, 1 if shown else -1)
+            for length in index.prefix_lengths:
+                aggregate = index.aggregates.get(key[:length])
+                if aggregate is not None:
+                    aggregate.update(key)
+                    if not aggregate:
+                        index.aggregates.pop(key[:length], None)
 
     def _tally(self, names: Names, key: bytes, change: int) -> None:
         """Add `change` to the number of keys under each name of a path."""

@@ -9,7 +9,7 @@ prefix.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Self, TypeGuard
 
 from .clock import HybridClock
@@ -281,14 +281,6 @@ class Replicated(Leaves, ABC):
     def _entry(self, key: bytes) -> Entry:
         """The live writes of a key; empty when there are none."""
         return self._kernel.entries.get(self._prefix + key, ())
-
-    def _leaves(self) -> Iterable[Entry]:
-        """The live writes of each visible key, in any order."""
-        entries = self._kernel.entries
-        if not self._prefix:
-            return entries.values()
-        keys = self._kernel.order.listed(self._prefix, after_prefix(self._prefix))
-        return [entries[key] for key in keys if key in entries]
 
     def _keys(self) -> Iterator[bytes]:
         """The visible keys in order, as a snapshot."""

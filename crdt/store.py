@@ -18,7 +18,7 @@ writes, and sends them together. They stay as long as the log has their events.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
 from itertools import chain, filterfalse, islice, repeat
@@ -30,6 +30,7 @@ from .clock import MAX_TIMESTAMP, HybridClock
 from .codec import baseline_of, encode, pack_small
 from .comparison import Comparison, RangeContext
 from .context import NO_BASELINE, Baseline, CausalContext, Span
+from .counter import BoundedCounter, PNCounter
 from .door import AT_ONCE, REFUSED, Door, changes
 from .errors import CrdtError
 from .expiry import TENTH, lasting
@@ -52,6 +53,7 @@ from .fragment import (
 )
 from .kernel import Change, Kernel
 from .keys import after_prefix, close, decode_key, encode_key, escape
+from .lanes import lane_of
 from .leaf_hashes import Comparer, LeafHashes
 from .limits import Limits
 from .order import KeyOrder
@@ -158,6 +160,8 @@ class Store(Kernel):
         """The contexts of the ranges that have records, by the keys of these."""
         self.internal: dict[bytes, None] = {}
         """The keys of `INTERNAL` names that have changed, until the node has taken them."""
+        self.changed_rights: dict[bytes, None] | None = None
+        """If not None, collects the prefixes of the bounded counters that merges have changed."""
         self.limits: Limits | None = None
         """What is refused of local writes."""
         self.frozen = False
@@ -311,6 +315,13 @@ class Store(Kernel):
         attempt.waited = goes_on
         self._attempt = attempt if goes_on else None
 
+    def abandon_batch(self) -> None:
+        """Roll back a batch in which a program waits, so that the member can write."""
+        if self._attempt is not None:
+            attempt = self._attempt
+            self._undo(attempt)
+            attempt.waited = True
+
     def work(self) -> None:
         """The node works: a batch that is under way has waited."""
         attempt = self._attempt
@@ -378,6 +389,15 @@ class Store(Kernel):
         if self.limits is not None:
             self.limits.check(self.entries, writes)
 
+    @contextmanager
+    def unlimited(self) -> Iterator[None]:
+        """Lift the write limits for a block, in which the member writes what the protocol needs."""
+        limits, self.limits = self.limits, None
+        try:
+            yield
+        finally:
+            self.limits = limits
+
     def _all_keys(self) -> Collection[bytes]:
         self.guard()
         return self.entries.keys()
@@ -436,6 +456,10 @@ class Store(Kernel):
             if change.first:
                 add(self.unsent, key, spans)
             self._log(key, spans)
+        if self.changed_rights is not None and not change.first:
+            for key in change.leaves:
+                if self.schema.leaf_type(key) is BoundedCounter:
+                    self.changed_rights[parse_key(key)[2]] = None
         for replica, first, last in change.batches:
             self.batches.add(replica, first, last)
             self._unsaved_batches[batch_record(replica, first)] = last.to_bytes(8, "big")
@@ -682,9 +706,20 @@ class Store(Kernel):
             and lasting(entry) is entry  # what has ended may be shown again: see `drop_ended`
             and stable.covers(dots(entry))
         ):
+            if self.lanes is not None and self.schema.leaf_type(key) is PNCounter:
+                # Only the owner of the lane knows that no later version of this part exists.
+                *_, counter = walk(key, TYPES)
+                self.lanes.tombstones.setdefault(lane_of(key[counter.end :]), {})[key] = None
+                return
             del self.entries[key]
             self.hashes.changed[key] = None
             add(self.unsaved, key, [])
+
+    def remove_tombstones(self, keys: Iterable[bytes]) -> None:
+        """Remove those of these counter parts that are reset completely."""
+        reset = [key for key in keys if key in self.entries and not self.shown(key)]
+        if reset:
+            self.change((), reset)
 
     # What a peer lacks.
 

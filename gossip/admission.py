@@ -23,6 +23,7 @@ from hashlib import blake2b
 
 from coterie.crdt import CausalContext, Store
 
+from .data.lanes import Lanes
 from .data.replication import Replication
 from .effects import Readiness
 from .member import HOSTS, Address, Claim, Recipient
@@ -90,6 +91,7 @@ class Admissions:
         store: Store,
         replication: Replication,
         reconnect: Reconnect,
+        lanes: Lanes,
         yields: bool,
     ) -> None:
         """`yields` says whether this member takes another name when its own is taken, so that users
@@ -104,6 +106,7 @@ class Admissions:
         self._replication = replication
         self._reconnect = reconnect
         self._troubles = shared.troubles
+        self._lanes = lanes
         self._yields = yields
         self._admitted: dict[str, tuple[int, CausalContext]] = {}
         """Of each member that admitted us: its boot, and what it held."""
@@ -184,7 +187,12 @@ class Admissions:
         if self._shared.readiness.ready or "admission" not in self._timers:
             return
         self._shared.work.add("admission")
-        known = self._membership.version, self._store.version, self._reconnect.latest_answer
+        known = (
+            self._membership.version,
+            self._store.version,
+            self._reconnect.latest_answer,
+            self._lanes.is_acquiring,
+        )
         if known != self._looked:
             self._looked = known
             wanted = min(len(self._membership.others()), ASKED_MAX)
@@ -237,7 +245,10 @@ class Admissions:
     def _judge(self, now: int) -> None:
         """Find out whether this member is ready."""
         awaited = self._awaited(now)
-        if reason := self._missing() or awaited:
+        reason = self._missing() or awaited
+        if not reason and self._lanes.acquire(now):
+            reason = "it is inheriting a counter lane"
+        if reason:
             self._shared.readiness = Readiness(ready=False, reason=reason)
             return
         alone = not self._membership.others()

@@ -53,7 +53,7 @@ class Handler(Protocol):
     """Carries out calls of one kind: `body` says what `caller` wants, who waits `until` then."""
 
     def __call__(
-        self, caller: Claim, body: bytes, until: int, answer: Answer, now: int
+        self, caller: Claim, body: bytes, until: int, answer: Answer, now: int, /
     ) -> None: ...
 
 

@@ -1,20 +1,23 @@
 """The time by which entries end: the same at all members, although their clocks differ.
 
-Members ask each other for their clocks, in `Position`s that ride on probes and answers. Where these
-differ by more than a second, all go by the middle one; of two, by the one that has run evenly for
-longer. A clock that has done so for ten minutes is *sure*, and outweighs those that have not.
+Members ask each other for their clocks, in `Position` messages that are piggybacked on probes and
+acks. If the clocks differ by more than a second, all members follow the median; of two clocks, they
+follow the one that has run evenly for longer. A clock that has done so for ten minutes is *sure*, and
+outweighs those that have not. A clock that a majority contradicts does not count as running evenly.
 
-The wall clock may be set at any time. The clock of the uptime may not, so the two tell when that
-happened. The member then goes by its wall clock at once, asks the others anew, and follows them
-again with the first answer. What has ended only by the new time is hidden, and `certain` keeps it
-from being dropped until a sure member agrees, or ten minutes have passed.
+The wall clock can be set at any time, but the uptime cannot, so comparing them reveals a step. The
+member then follows its wall clock, asks the others again, and follows them from the first response.
+
+The time that a member follows only hides expired entries. Dropping one cannot be undone, so it needs
+more: `certain` discounts recent steps, and `confirmed` is the time that the clocks of a majority of
+the expected members have reached. If most clocks are right, one of those clocks is right.
 
 Nothing here reads a clock by itself: the driver hands in both.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from .timing import MILLISECOND, SECOND
@@ -35,6 +38,9 @@ ASK_EVERY = EVEN_FOR
 ENOUGH = 8
 """The members whose clocks suffice, while they all show the same. Where one differs, all are asked:
 so whoever is wrong learns what is right, and does not follow the next best."""
+
+MAX_CHANGES = 64
+"""The maximum number of remembered steps."""
 
 DELAY_MAX = SECOND
 """The longest round trip of an answer that counts. It may be wrong by half of that."""
@@ -83,11 +89,14 @@ class CommonClock:
         wall: Callable[[], int],
         uptime: Callable[[], int] | None,
         next_event: Callable[[], int],
+        expected: Callable[[], int | None] = lambda: 1,
     ) -> None:
         """`uptime` is a clock that nobody sets, and that goes on while the machine sleeps; without
         one, a wall clock that is set is noticed only by the answers of others. `next_event` gives
-        the number of the next event of this replica.
+        the number of the next event of this replica. `expected` gives the number of expected members,
+        or None while that is unknown.
         """
+        self._expected = expected
         self._wall = wall
         self._uptime = uptime or wall
         self._next_event = next_event
@@ -102,8 +111,14 @@ class CommonClock:
         self._ask_at: dict[str, int] = {}
         self._agreed = False
         """Whether `ENOUGH` others show what ours shows."""
+        self._outvoted = False
+        """Whether a majority of the clocks agree with each other, and not with ours."""
+        self._confirmed: int | None = None
+        """How far the time is at least ahead of the uptime, according to a majority."""
+        self.corrected_at = 0
+        """The uptime at which all local writes had the right expiry."""
         self.changes: tuple[Change, ...] = ()
-        """What has been set in the last ten minutes."""
+        """The steps of the last ten minutes, and earlier ones that still need corrections."""
         self._slept = False
         """Whether our clock was sure when it was set ahead. If we go by it, it was wrong before, or
         time has passed that the uptime lacks: the host of a virtual machine slept."""
@@ -126,6 +141,8 @@ class CommonClock:
             time, was_sure = self._ahead, self.is_sure
             self._own, self._looked, self._since, self._followed = ahead, uptime, uptime, None
             self._others, self._ask_at, self._agreed = {}, {}, False
+            self._outvoted = False
+            self._confirmed = None if slept else self._confirmed
             self._slept = was_sure and ahead > own + STEP
             self._note(time, slept=slept)
         return uptime, wall
@@ -139,27 +156,73 @@ class CommonClock:
         """Note that the time was set, if it was."""
         if slept or abs(self._ahead - before) > STEP:
             now = self._looked
-            recent = [change for change in self.changes if now - change.at < EVEN_FOR]
-            self.changes = (*recent, Change(now, self._next_event(), before, slept))
+            recent = [c for c in self.changes if now - c.at < EVEN_FOR or c.at > self.corrected_at]
+            self.changes = (*recent[-MAX_CHANGES:], Change(now, self._next_event(), before, slept))
 
     # What follows for writes that end.
 
     @property
     def is_sure(self) -> bool:
         """Whether a clock that has run evenly for ten minutes shows the same."""
-        clocks, ahead = (Clock(self._own, self._since), *self._others.values()), self._ahead
+        return self._is_sure_by((self._own_clock, *self._others.values()))
+
+    def _is_sure_by(self, clocks: Iterable[Clock]) -> bool:
         return any(
-            abs(clock.ahead - ahead) <= STEP and self._looked - clock.since >= EVEN_FOR
+            abs(clock.ahead - self._ahead) <= STEP and self._looked - clock.since >= EVEN_FOR
             for clock in clocks
         )
 
+    @property
+    def _own_clock(self) -> Clock:
+        return Clock(self._own, self._looked if self._outvoted else self._since)
+
+    @property
+    def uptime(self) -> int:
+        """The uptime at the latest reading of the time."""
+        return self._looked
+
     def certain(self) -> int:
-        """The time that it is at least, also if it was set by mistake in the last ten minutes."""
+        """Return the time without any step ahead of the last ten minutes, unless the sure clock of
+        another member agrees with the step.
+        """
         now, ahead = self(), self._ahead
-        if not self.changes or self.is_sure:
+        if not self.changes or self._is_sure_by(self._others.values()):
             return now
         recent = [each.before for each in self.changes if self._looked - each.at < EVEN_FOR]
         return now - max(0, ahead - min(recent, default=ahead))
+
+    def confirmed(self) -> int:
+        """Return a lower bound of the true time, provided that most members' clocks are right.
+
+        The result is 0 until the clocks of a majority are known. After that, the uptime carries the
+        bound through partitions.
+        """
+        certain = self.certain()
+        self._confirm()
+        if self._confirmed is None:
+            return 0
+        is_same = self._confirmed >= self._ahead - STEP
+        return certain if is_same else min(certain, self._looked + self._confirmed)
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether a majority of the expected members agree with the time, or all have been asked."""
+        expected = self._expected()
+        if expected is None:
+            return False
+        clocks = [self._own, *(clock.ahead for clock in self._others.values())]
+        agreeing = sum(abs(ahead - self._ahead) <= STEP for ahead in clocks)
+        return self._agreed or 2 * agreeing > expected or len(clocks) >= expected
+
+    def _confirm(self) -> None:
+        """Update the time that the clocks of a majority have reached, if enough clocks are known."""
+        expected = self._expected()
+        if expected is None:
+            return
+        clocks = sorted([self._own, *(c.ahead for c in self._others.values())], reverse=True)
+        majority = len(clocks) if self._agreed else expected // 2 + 1
+        if majority <= len(clocks):
+            self._confirmed = clocks[majority - 1]
 
     def correction(self, event: int) -> int:
         """How far the time of now is ahead of that by which an event of this replica was made."""
@@ -177,12 +240,12 @@ class CommonClock:
             return None
         self()
         now = self._looked
-        return Reading(now - self._began + 1, 0, now + self._own, now - self._since)
+        return Reading(now - self._began + 1, 0, now + self._own, now - self._own_clock.since)
 
     def answer(self, question: int) -> Reading:
         """The answer to a question."""
         self()
-        return Reading(0, question, self._looked + self._own, self._looked - self._since)
+        return Reading(0, question, self._looked + self._own, self._looked - self._own_clock.since)
 
     def hear(self, name: str, reading: Reading) -> None:
         """Take in what a running member says of its clock."""
@@ -197,6 +260,7 @@ class CommonClock:
             self._others[name] = Clock(ahead, now - reading.even)
             self._ask_at[name] = now + ASK_EVERY
             self._choose()
+            self._confirm()
             if known is not None and now - reading.even < known.since - STEP:
                 # Both of our clocks stood still, with the machine: what was written before has the
                 # right end.
@@ -205,16 +269,27 @@ class CommonClock:
     def forget(self, name: str) -> None:
         """A member does not run any more."""
         self._ask_at.pop(name, None)
+        self._confirm()
+        # A minority keeps the time that it had: its own clocks may be the wrong ones.
         if self._others.pop(name, None) is not None:
-            self._choose()
+            self._agreed &= len(self._others) >= ENOUGH
+            if 2 * (len(self._others) + 1) > (self._expected() or 0):
+                self._choose()
 
     def _choose(self) -> None:
         """Go by the middle one of the clocks."""
         before, own = self._ahead, self._own
         differ = any(abs(clock.ahead - own) > STEP for clock in self._others.values())
         self._agreed = len(self._others) >= ENOUGH and not differ
+        others = sorted(clock.ahead for clock in self._others.values())
+        median = others[len(others) // 2] if others else own
+        against = sum(abs(ahead - median) <= STEP < abs(ahead - own) for ahead in others)
+        if 2 * against > len(others) + 1:
+            self._outvoted = True
+        elif self._outvoted and others and not differ:
+            self._outvoted, self._since = False, self._looked
         if self._followed is not None or differ:
-            clocks = [Clock(own, self._since), *self._others.values()]
+            clocks = [self._own_clock, *self._others.values()]
             sure = [clock for clock in clocks if self._looked - clock.since >= EVEN_FOR]
             clocks = sorted(sure or clocks)
             low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]

@@ -62,6 +62,11 @@ def member_id(key: bytes) -> bytes:
     return blake2b(key, digest_size=ID_BYTES, person=b"coterie member").digest()
 
 
+def directory_id(key: bytes) -> str:
+    """Return the id of the data directory that holds the member with this public key."""
+    return member_id(key)[:8].hex()
+
+
 def is_genuine(claim: Claim) -> bool:
     """Whether the subject of a claim signed its record."""
     return is_signed(claim.key, _record(claim), claim.signature)

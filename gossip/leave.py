@@ -1,8 +1,9 @@
 """Graceful leave: the other members hold the data, and take the leave for no failure.
 
-First another member has to hold what was written here. Then the leave is announced, and some
-members are told directly, again and again, until enough of them have answered. Both steps have a
-time-out, so a member that reaches no other leaves all the same.
+First the member finds a successor, and waits until another member holds its data. Then it passes
+its counter lanes and rights on, stops accepting writes, and waits until these last updates are held
+too. Finally it announces the leave, and notifies some members directly until enough of them have
+responded. Every step has a timeout, so a member that reaches no other member still leaves.
 
 The answer of a member that is leaving as well does not count, and says so: when most of a cluster
 leave at once, the members that stay might otherwise never learn of it.
@@ -10,9 +11,12 @@ leave at once, the members that stay might otherwise never learn of it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from coterie.crdt import Store
 
 from .data.replication import Replication
+from .data.succession import Succession
 from .member import Claim, State
 from .members.reconnect import Reconnect
 from .probing.prober import Prober
@@ -47,7 +51,15 @@ class Leave:
         reconnect: Reconnect,
         prober: Prober,
         broadcasts: Broadcasts,
+        succession: Succession,
+        pass_on: Callable[[int], bool],
     ) -> None:
+        """`pass_on` makes the last writes, and returns whether a handoff record is among them."""
+        self._succession = succession
+        self._pass_on = pass_on
+        self._has_handoff_record = False
+        self._is_sealed = False
+        """Whether the member has made its last writes."""
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Leave)
@@ -60,6 +72,8 @@ class Leave:
         self._broadcasts = broadcasts
         self._troubles = shared.troubles
         self._done = shared.listener.we_have_left
+        self._sealed_pause = PAUSE // 4
+        """The wait for an acknowledgement of the last writes. It doubles with each attempt."""
         self._handover_until = 0
         self._unanswered: dict[int, str] = {}
         self._acknowledged: dict[str, None] = {}
@@ -97,13 +111,34 @@ class Leave:
             self._timers.set("farewell", now + PAUSE, self._hand_over)
             return
         alone = not self._membership.others()
+        if not alone and not self._succession.find(now, then=self._hand_over):
+            return
         held = self._is_held()
-        successor = self._reconnect.expecting(now) or (not held and now < self._handover_until)
-        if (held or alone) and not (alone and successor):
-            self._announce(now)
-        else:
-            self._replication.solicit(now)
-            self._timers.set("farewell", now + self._timing.pull_delay, self._hand_over)
+        expects_others = self._reconnect.expecting(now) or (not held and now < self._handover_until)
+        if (held or alone) and not (alone and expects_others):
+            self._seal(now)
+            if alone or self._is_held():
+                self._announce(now)
+                return
+        self._replication.solicit(now)
+        pause = self._timing.pull_delay
+        if self._is_sealed:
+            pause, self._sealed_pause = self._sealed_pause, min(pause, 2 * self._sealed_pause)
+        self._timers.set("farewell", now + pause, self._hand_over)
+
+    def _seal(self, now: int) -> None:
+        """Make the last writes, and reject all later ones: no other member would get them."""
+        if self._is_sealed:
+            return
+        self._is_sealed = True
+        if not self._is_held():
+            self._troubles.tell("last holder", now)
+        self._succession.stop()
+        self._store.abandon_batch()
+        self._has_handoff_record = self._pass_on(now)
+        self._store.frozen = True
+        if self._replication.has_to_push:
+            self._replication.flush(now)
 
     def _is_held(self) -> bool:
         """Whether another member holds all of our data."""
@@ -113,10 +148,9 @@ class Leave:
     def _announce(self, now: int) -> None:
         self._timers.stop("handed over")
         if self._membership.me.state is State.ALIVE:
-            if not self._is_held():
-                self._troubles.tell("last holder", now)
-            self._store.frozen = True  # what was written from here on, no other member would get
-            self._membership.leave()
+            self._seal(now)
+            has_unsent = self._has_handoff_record and not self._replication.is_held_by_all(now)
+            self._membership.leave(has_unsent=has_unsent)
         others = self._untold()
         staying = {other.name: None for other in others}
         self._unanswered = {s: n for s, n in self._unanswered.items() if n in staying}

@@ -142,6 +142,15 @@ def public_key(more: bytes) -> bytes:
     return public if said[:1] == PAIRED and len(public) == PUBLIC_BYTES else b""
 
 
+UNSENT = b"u"
+"""What follows the public key in the claim of a member that leaves before all others have its data."""
+
+
+def has_unsent(more: bytes) -> bool:
+    """Return whether a member left with data that some other member may lack."""
+    return more.endswith(in_pairs(public_key(more)) + UNSENT)
+
+
 @lru_cache(HOSTS)
 def replica_name(more: bytes) -> str:
     """The name of the replica under which a member writes, from the `more` of its claim."""

@@ -34,9 +34,12 @@ from .coordination.quotas import Quotas
 from .coordination.services import Services
 from .coordination.shares import Shares
 from .copies import Copies
+from .data.absences import Absences
 from .data.endings import Endings
+from .data.lanes import LANE_TIMEOUT, Lanes
 from .data.replication import Replication
-from .data.rights import Rights
+from .data.rights import PAUSE, Rights
+from .data.succession import Succession
 from .data.whole_states import WholeState
 from .dispatch import Dispatcher, introductions
 from .effects import (
@@ -131,6 +134,9 @@ NAME_HOLDS = SECOND
 
 HANDOVER_MIN = 3 * SECOND // 2
 """The least time for which a member that leaves hands its shards over."""
+
+FIRST_RESPONSE_TIMEOUT = SECOND // 20
+"""How long a starting program waits for a sign of a cluster that may have a counter lane for it."""
 
 FORMER_MAX = 64
 """The most former names of this member under which others are told of the present one."""
@@ -232,7 +238,10 @@ class Peer(NamedValues, Messaging):
         self._persistence.begin_replica(store.replica, me.name)
         self._persistence.load_into(store)
         self._clock = store.clock.common = CommonClock(
-            store.clock.wall, uptime, lambda: store.context.last(store.replica) + 1
+            store.clock.wall,
+            uptime,
+            lambda: store.context.last(store.replica) + 1,
+            self._count_expected,
         )
         self._endings = Endings(timers, store, self._clock)
 
@@ -293,13 +302,25 @@ class Peer(NamedValues, Messaging):
             remembered=self._persistence.known_names(),
             gone=self._persistence.forget,
         )
+        self._maps = maps = InternalMaps(store)
+        self._absences = Absences(shared, maps, self._clock, self._persistence)
         self._replication = Replication(
-            shared, store, self._reconnect, self._quorum.known_names, self._endings.is_over
+            shared, store, self._reconnect, self._quorum.known_names, self._absences, self._endings
         )
-        self._rights = Rights(shared, store, taken=self._persistence.forget_replicas)
+        self._succession = Succession(
+            shared, self._calls, self._has_to_pass_on, self._is_inheriting
+        )
+        self._lanes = Lanes(
+            shared,
+            store,
+            maps,
+            self._calls,
+            flush=self._replication.flush,
+            when_saved=self._when_saved,
+        )
+        self._rights = Rights(shared, store, maps)
         store.replica_of = self._rights.replica_of
 
-        self._maps = maps = InternalMaps(store)
         self.ownership = Ownership(self._membership)
         self.presences = Presences(shared, store, maps)
         self.elections = Elections(
@@ -313,7 +334,7 @@ class Peer(NamedValues, Messaging):
             solicit=self._replication.solicit,
         )
         self.counts = Counts(shared, store, maps)
-        self.quotas = Quotas(shared, store, expected)
+        self.quotas = Quotas(shared, store, expected, uptime)
         self.shares = Shares(shared, store, self.quotas)
         self.services = Services(shared, store, maps, keep=self._persistence.keep_failure)
 
@@ -347,6 +368,7 @@ class Peer(NamedValues, Messaging):
             store=store,
             replication=self._replication,
             reconnect=self._reconnect,
+            lanes=self._lanes,
             yields=spare_names,
         )
         self._leave = Leave(
@@ -356,6 +378,8 @@ class Peer(NamedValues, Messaging):
             reconnect=self._reconnect,
             prober=self._prober,
             broadcasts=self._broadcasts,
+            succession=self._succession,
+            pass_on=self._pass_on,
         )
         self._spare_names = SpareNames(shared, name, self._reconnect) if spare_names else None
         begin_anew = partial(self._begin_anew, name, machine if is_name(machine) else name, entropy)
@@ -388,6 +412,9 @@ class Peer(NamedValues, Messaging):
             ("services", self.services.settle),
             ("news", self._dissemination.schedule),
             ("tags", self._tags.fetch),
+            ("absences", self._absences.settle),
+            ("lanes", self._lanes.settle),
+            ("rights", self._rights.settle),
             ("admission", self._admissions.settle),
             ("quorum", self._quorum.look),
             ("shards", self.shards.settle),
@@ -414,6 +441,8 @@ class Peer(NamedValues, Messaging):
         self._reconnect.join(recipients, now)
         if alone:
             self._reconnect.expect_none_at(self._membership.me.address.host, but=join)
+        self._absences.start()
+        self.presences.refresh()  # this also reads the lane records, which readiness depends on
         self._admissions.start(now, is_open=alone is False)
         self._work.add("quorum")
         if self._membership.recalled:
@@ -679,7 +708,10 @@ class Peer(NamedValues, Messaging):
         self.elections.leave()
         self.services.leave()
         self._maps.leaves = True
-        self._rights.give()
+        self._succession.is_leaving = True
+        self._lanes.stop_acquiring(now)
+        self._endings.correct_writes(now)
+        self._replication.name_endings.correct_writes()
         until = now + handover
         self.shards.leave(
             now,
@@ -687,6 +719,37 @@ class Peer(NamedValues, Messaging):
             lambda now: self._leave.begin(now, max(0, until - now)),
         )
         self._settle(now)
+
+    def _has_to_pass_on(self) -> bool:
+        """Return whether this member needs a successor when it leaves."""
+        return self._lanes.has_any or self._rights.has_counters()
+
+    def _is_inheriting(self) -> bool:
+        return self._lanes.is_busy
+
+    def _pass_on(self, now: int) -> bool:
+        """Make the last writes of a leaving member. Return whether it recorded its handoff."""
+        successor = self._succession.successor
+        self._lanes.pass_on(successor, self._absences.recent_directories())
+        if self._rights.pass_on(successor, self._succession.unresponsive()):
+            self._persistence.forget_own_replica()
+        needs_record = self._persistence.durable and not self._replication.is_held_by_all(now)
+        if needs_record:
+            self._absences.record_handoff()
+        return needs_record
+
+    def awaits_lane(self, waited: int) -> bool:
+        """Return whether a program that has waited `waited` ns since the start should wait longer
+        before it increments counters. An earlier increment is exact, but costs a part.
+        """
+        if self.phase != "running" or self._shared.readiness.ready:
+            return False
+        is_likely = self._lanes.are_in_use or bool(self._membership.others())
+        return waited < (LANE_TIMEOUT if is_likely else FIRST_RESPONSE_TIMEOUT)
+
+    def awaited(self) -> list[str]:
+        """Return the names of the absent members for which tombstones are kept."""
+        return self._absences.awaited()
 
     def whole_state(self) -> WholeState:
         """To join a whole state that comes from a backup."""
@@ -742,7 +805,7 @@ class Peer(NamedValues, Messaging):
         gone = self._membership.get(name)
         known = self._membership.force_leave(name, now)
         if known and gone is not None:
-            self._rights.take_from(gone, now)
+            self._rights.take_from(gone)
         if self._membership.get(name) is None:
             known = self._quorum.expects(name)
             if known:
@@ -752,7 +815,7 @@ class Peer(NamedValues, Messaging):
         if departed and not told and not self._quorum.view.missing:
             known = known or self._rights.are_left()
             if known:
-                self._rights.take_unlisted(now)
+                self._rights.take_unlisted()
         self._settle(now)
         return known
 
@@ -765,7 +828,7 @@ class Peer(NamedValues, Messaging):
         """Take the rights of bounded counters that no listed member has, as after a restore into a
         new cluster. They can be used twice if the process that had them goes on elsewhere.
         """
-        self._rights.take_unlisted(now)
+        self._rights.take_unlisted()
         self._settle(now)
 
     # Reading: nothing here changes anything.
@@ -988,6 +1051,8 @@ class Peer(NamedValues, Messaging):
         if self.phase != "left":
             if store.internal:
                 work.add("presence")
+            if store.changed_rights:
+                work.add("rights")
             if work:
                 for machine, step in self._steps:
                     if machine in work:
@@ -995,6 +1060,8 @@ class Peer(NamedValues, Messaging):
                         step(now)
                 if store.internal:  # some of them have written
                     self.presences.refresh()
+            if self._absences.unpublished and store.context:
+                self._absences.publish()
             if store.unsent:
                 self._replication.gather(now)
             self._endings.plan(now)
@@ -1049,9 +1116,23 @@ class Peer(NamedValues, Messaging):
         if now >= again:
             own = [replica for replica, name in former.items() if self._is_ours(name)]
             again = now + self._timing.probe_interval
-        self._rights.take(own, now)
+        self._rights.adopt(own)
         if len(own) < len(former):
             self._timers.set("former rights", again, self._take_former_rights)
+        elif former:
+            self._timers.set("former replicas", now, self._forget_former_replicas)
+
+    def _forget_former_replicas(self, now: int) -> None:
+        """Forget the replicas of earlier boots once no transfer to them can still be in flight."""
+        if self._rights.is_busy or not self._replication.stability.has_heard_from_all(now):
+            pause = PAUSE if self._rights.is_busy else self._timing.probe_interval
+            self._timers.set("former replicas", now + pause, self._forget_former_replicas)
+        else:
+            self._persistence.forget_replicas(self._persistence.former_replicas())
+
+    def _count_expected(self) -> int | None:
+        """Return the number of members whose clocks count, or None while that is unknown."""
+        return len(self._quorum.known_names()) if self._shared.readiness.ready else None
 
     def _is_ours(self, name: str) -> bool:
         """Whether an earlier boot of this directory, under this name, was this member for sure."""
@@ -1141,6 +1222,9 @@ class _Exchange(Listener):
         peer.shards.placement.forget()
         peer._quorum.member_changed(event.member)
         peer._on_member_event(event)
+        peer._absences.member_changed(name)
+        peer._lanes.member_changed()
+        peer._rights.member_changed(name)
         if isinstance(event, MemberJoined | MemberUpdated | MemberRecovered):
             known = peer._membership.get(name)
             assert known is not None, "users were told of a member that is not listed"
@@ -1150,6 +1234,7 @@ class _Exchange(Listener):
 
     def has_left(self, gone: Claim) -> None:
         self._peer._persistence.depart(gone)
+        self._peer._absences.member_changed(gone.name)
         self._peer._quorum.forget(gone.name)
 
     def is_forgotten(self, name: str) -> None:
@@ -1176,7 +1261,7 @@ class _Exchange(Listener):
 
     def we_are_ready(self) -> None:
         peer = self._peer
-        peer._work.update(("quorum", "shards"))
+        peer._work.update(("quorum", "shards", "absences"))
         peer.services.take_over()
         peer._timers.set("former rights", 0, peer._take_former_rights)
 

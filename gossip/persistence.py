@@ -19,6 +19,7 @@ from .wire.sealing import Dropped
 
 _IDENTITY, _EPOCH, _MEMBER, _DATA, _NAME, _REPLICA = b"i", b"e", b"m", b"d", b"n", b"w"
 _CLAIM, _FAILURE, _KEYRING, _SHARD = b"c", b"f", b"k", b"h"
+_ABSENCE = b"a"
 
 Record = tuple[bytes, bytes | None]
 
@@ -88,6 +89,10 @@ class Persistence:
         """Drop replicas that earlier boots wrote as."""
         gone = [replica for replica in replicas if self._replicas.pop(replica, None) is not None]
         self.pending.extend((_REPLICA + replica.encode(), None) for replica in gone)
+
+    def forget_own_replica(self) -> None:
+        """Drop the replica of this process, whose rights another member has inherited."""
+        self.pending.append((_REPLICA + self._replica.encode(), None))
 
     def former_name(self) -> str:
         """The name of the member that this directory is of; empty where that is not known. Releases
@@ -169,6 +174,18 @@ class Persistence:
         if failure is not None:
             value = failure.wall.to_bytes(8, "big") + encode_claim(failure.claim)
         self.pending.append((_FAILURE + provider.encode(), value))
+
+    def absences(self) -> dict[str, bytes]:
+        """Return the records of absent members that the previous run saved, by directory."""
+        return {
+            key[1:].decode(errors="replace"): value
+            for key, value in self._recovered.items()
+            if key.startswith(_ABSENCE)
+        }
+
+    def keep_absence(self, directory: str, record: bytes | None) -> None:
+        """Save the record of an absent member, or delete it."""
+        self.pending.append((_ABSENCE + directory.encode(), record))
 
     def load_into(self, store: Store) -> None:
         """Give the store its data back. Its records are not kept: they may be a million."""

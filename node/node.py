@@ -28,7 +28,7 @@ import trio
 from coterie import gossip
 from coterie.crdt import CausalContext, CrdtError, Guarded, NamedValues, Replicated
 from coterie.crdt.door import changes
-from coterie.crdt.erasure import keys_of, mark
+from coterie.crdt.erasure import keys_of, mark, remove_counter_tombstones
 from coterie.crdt.expiry import TTL_MAX
 from coterie.crdt.store import DROPPED
 from coterie.gossip.effects import Readiness, Trouble
@@ -79,6 +79,9 @@ from coterie.node.tags import Tags
 from coterie.node.troubles import conflict, hint, sentence
 
 log = logging.getLogger("coterie")
+
+LANE_POLL = 0.002
+"""Seconds between two checks whether a starting node has inherited a counter lane."""
 
 MET_WITHIN = 0.1
 """The most seconds that a start waits for the answer of another process on the machine."""
@@ -254,6 +257,10 @@ class Node(NamedValues):
             with trio.move_on_after(MET_WITHIN):
                 while not peer.joined:
                     await self._driver.news(MET_WITHIN)
+        # An increment before this process has inherited a lane would add a part to its counter.
+        started = clock()
+        while peer.awaits_lane(clock() - started):
+            await self._driver.news(LANE_POLL)
 
     def __enter__(self) -> Never:
         remedy = f"{self.START}, or a BlockingNode for a program without trio"
@@ -965,8 +972,9 @@ class Node(NamedValues):
         Backups that were made before still have it.
 
         When the time is up, the `Erasure` names the members that have not confirmed it: also those
-        that have left, and have a data directory in which it may still be. They erase it as soon as
-        they hear of it; the same call tells later whether they have.
+        that have left, and have a data directory in which it may still be, and the absent members
+        for which the cluster keeps tombstones. They erase it as soon as they hear of it. Repeat the
+        call until it is complete.
         """
         check_timeout(timeout)
         store = self._active().store
@@ -979,11 +987,14 @@ class Node(NamedValues):
         done = {answer.responder async for answer in answers if answer.payload is True}
         waiting = [m.name for m in self.members() if m.state != "left" and m.name not in done]
         waiting += self._started().left_with_data()
-        return Erasure(not waiting, tuple(waiting))
+        waiting += self._started().awaited()
+        return Erasure(not waiting, tuple(dict.fromkeys(waiting)))
 
     async def _is_gone(self, asked: Any) -> bool:
         *seen, name, key, prefix = asked
-        gone = await is_gone(self._active().store, self._disk, self._save_now, seen)
+        store = self._active().store
+        purge = partial(self._do, remove_counter_tombstones, store, name, key, prefix=prefix)
+        gone = await is_gone(store, self._disk, self._save_now, seen, purge)
         if self._erase_beside is not None:
             names = self.names() if prefix else ()
             await self._erase_beside(name, key, prefix=prefix, names=names)

@@ -105,13 +105,13 @@ class Driver:
     def _configured_secret(self, host: Host) -> bytes:
         """Return the secret in the settings of a host.
 
-        When the first secret is removed, operators put a valid one into the settings of every node
-        that they have not expelled.
+        When the first secret is removed, operators put a valid one into the settings of every node.
+        After an expulsion the members' saved keyrings decide.
         """
-        if self.network.intact or host.name in self.expelled:
+        if self.network.intact or self.expelled:
             return self._secret
         boots = self.watch.exemptions.boots.values()
-        rings = [boot.peer.keys.ring for boot in boots if boot.host.name not in self.expelled]
+        rings = [boot.peer.keys.ring for boot in boots]
         valid = [*max(rings, key=lambda ring: ring.version).secrets] if rings else []
         return self._secret if self._secret in valid or not valid else valid[0]
 

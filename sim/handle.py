@@ -161,7 +161,7 @@ class Handle(NamedValues):
         except TooManyEvents as error:
             raise SimError(f"{self.name}: {error}") from None
         self._say(f"{number} {topic} {payload!r}?")
-        world.manners[self.name, number] = took, decline
+        world.manners[peer.name, number] = took, decline
         world.watch.broadcasts.said(
             host, peer, number, topic, payload, world.queue.now, names, is_filtered=bool(zone)
         )
@@ -194,8 +194,8 @@ class Handle(NamedValues):
         """Add an entry to a topic of presence; it belongs to this process."""
         peer = self._speaking()
         self._say(f"{entry} arrives in {topic}")
-        self._world.watch.coordination.arrived(self._host, topic, entry)
         peer.presences.add(topic, entry)
+        self._world.watch.coordination.arrived(self._host, topic, entry)
         return True
 
     def depart(self, topic: str, entry: str) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from coterie.crdt import LWWMap, Store
+from coterie.crdt.context import Dot
 from coterie.crdt.keys import decode_key, encode_key
 from coterie.crdt.paths import section
 from coterie.crdt.store import INTERNAL, parse_key
@@ -32,11 +33,8 @@ class InternalMap(LWWMap):
         """Put what this member needs to go on: also when it is full."""
         store = self._kernel
         assert isinstance(store, Store)
-        limits, store.limits = store.limits, None
-        try:
+        with store.unlimited():
             self.put(key, value, ttl)
-        finally:
-            store.limits = limits
 
     def kept(self, key: str) -> Value:
         """The value of an entry until it is dropped, also if it has ended by the clock of now."""
@@ -45,6 +43,18 @@ class InternalMap(LWWMap):
         if isinstance(payload, Timed):
             return payload.value
         return None if payload is DELETED else detached(payload)
+
+    def versions(self, key: str) -> list[tuple[Dot, Value]]:
+        """Return all concurrent values of an entry with their dots, including expired ones."""
+        return [
+            ((replica, number), payload.value if isinstance(payload, Timed) else detached(payload))
+            for _, replica, number, payload in self._entry(encode_key(key))
+            if payload is not DELETED
+        ]
+
+    def is_caught_up(self, key: str) -> bool:
+        """Return whether this member has everything that the writers of an entry had seen."""
+        return self._kernel.context.covers(self._kernel.ahead(self.full(key)))
 
     def _require_type(self, key: bytes) -> None:
         """It has this type."""

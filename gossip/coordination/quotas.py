@@ -97,7 +97,14 @@ class Ballot:
 class Quotas:
     """What one member has promised, and the quotas that it has."""
 
-    def __init__(self, shared: Shared, store: Store, expected: Expected) -> None:
+    def __init__(
+        self,
+        shared: Shared,
+        store: Store,
+        expected: Expected,
+        uptime: Callable[[], int] | None = None,
+    ) -> None:
+        self._uptime = uptime or store.clock.wall
         self._membership = shared.membership
         self._timers = shared.timers.scope(Quotas)
         self._outbox = shared.outbox
@@ -122,8 +129,9 @@ class Quotas:
     def _begin(self) -> None:
         """This process begins to promise under its name."""
         self._name = self._membership.me.name
-        self._since = self._wall() + UNKNOWN
-        """Nothing is promised for windows that began before."""
+        self._since = self._uptime() + UNKNOWN
+        """Nothing is promised for windows that began before this uptime. The wall clock cannot
+        measure that: it may be wrong at the start, and be corrected later."""
 
     # The quotas of this process.
 
@@ -235,7 +243,8 @@ class Quotas:
         if self._name not in self.names or abs(clock - wall) > APART:
             return []
         begin, end = number * length, (number + 1) * length
-        if not self._since < begin <= wall + APART or end <= max(self._over, wall - LATE):
+        since = wall - (self._uptime() - self._since)
+        if not since < begin <= wall + APART or end <= max(self._over, wall - LATE):
             return []
         if window not in self._promised:
             self._forget()

@@ -33,7 +33,7 @@ from coterie.gossip.member import Claim
 from coterie.gossip.shared import Shared
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.key_ranges import pack_bounds
-from coterie.gossip.wire.messages import RANGES, Compare, Compared, Fetch, Section
+from coterie.gossip.wire.messages import HASH_BYTES, RANGES, Compare, Compared, Fetch, Section
 from coterie.gossip.wire.sealing import Dropped
 
 from .differences import leaf_hash, unpack_bits
@@ -222,7 +222,8 @@ class Comparisons:
             self._timers.set("compare", now + MILLISECOND, self._ask)
             return
         self._session = self._next_session()
-        hashes = b"".join(self._hashes.hashes)
+        # A range that is too large to hash in one step has no hash, and counts as different.
+        hashes = b"".join(each or b"\xff" * HASH_BYTES for each in self._hashes.hashes)
         self._send(other, Compare(self._session, pack_bounds(self._hashes.ends), hashes), now)
 
     def on_compared(self, compared: Compared, sender: str, now: int) -> None:

@@ -11,13 +11,15 @@ this member has written under a clock that turned out to be wrong, it writes the
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 from coterie.crdt import CausalContext, Store
+from coterie.crdt.clock import MAX_TIMESTAMP
 from coterie.crdt.context import Dot
 from coterie.crdt.expiry import TENTH
 from coterie.crdt.fragment import Payload
 from coterie.crdt.values import END_BYTES, ENDING, Timed
-from coterie.gossip.common_clock import CommonClock
+from coterie.gossip.common_clock import STEP, CommonClock
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
 
@@ -34,6 +36,12 @@ LOOK_EVERY = SECOND
 
 CORRECT_AFTER = 3 * SECOND
 """How long a new time has to hold before ends are written anew: others may know better."""
+
+OVERDUE = 2 * STEP
+"""An entry that arrives expired by more than this may come from a writer whose clock is behind."""
+
+OVERDUE_GRACE = 10 * SECOND
+"""How long such a writer has to compare its clock and to correct the entry."""
 
 
 class Endings:
@@ -56,6 +64,11 @@ class Endings:
         meanwhile."""
         self._written: list[bytes] = []
         """The keys whose ends may have to be written anew."""
+        self._grace_until = 0
+        self._needs_confirmation = False
+        """Whether some expiry has to be moved earlier once a majority confirms the time."""
+        self._announced = clock.changes
+        self.on_clock_change: Callable[[int], None] = lambda _: None
 
     def plan(self, now: int) -> None:
         """Set the timer, if there is an earlier end than it is set for, or the clock was set."""
@@ -63,10 +76,18 @@ class Endings:
         if now >= self._look_at:
             self._look_at = now + LOOK_EVERY
             self._clock()
+            if self._needs_confirmation and self._clock.is_confirmed:
+                self._timers.set("wrong ends", now, self.correct_writes)
+                self._announced = ()
+            if self._clock.changes is not self._announced:
+                self._announced = self._clock.changes
+                self.on_clock_change(now)
         if ends.at or ends.hidden:
             if self._clock.changes is not self._changes:
                 self._follow_clock(now)
             elif ends.at and ends.next != self._planned:
+                if (ends.next or 0) < min(self._clock() - OVERDUE, self._planned or MAX_TIMESTAMP):
+                    self._grace_until = now + OVERDUE_GRACE
                 self._set(now)
 
     def _follow_clock(self, now: int) -> None:
@@ -75,7 +96,7 @@ class Endings:
         if any(change.slept for change in self._changes):
             self._earlier = self._store.context.copy()
         self._timers.set("ending", now + MILLISECOND, self._end)
-        self._timers.set("wrong ends", now + CORRECT_AFTER, self._look_at_written)
+        self._timers.set("wrong ends", now + CORRECT_AFTER, self.correct_writes)
 
     def _set(self, now: int) -> None:
         ends = self._store.ends
@@ -94,37 +115,59 @@ class Endings:
         store = self._store
         store.ends.hide(ENDED_AT_ONCE)
         # Until the writer of an entry had time to put its end right, nothing is dropped.
-        certain = 0 if "wrong ends" in self._timers else self._certain()
+        times = (0, 0) if "wrong ends" in self._timers else self._lower_bounds()
         for _ in range(min(ENDED_AT_ONCE, len(store.ended))):
             key, _ = store.ended.popitem()
-            self._drop(key, certain, now, at_once=False)
+            self._drop(key, (0, 0) if now < self._grace_until else times, now, at_once=False)
         for _ in range(ENDED_AT_ONCE):
             if not self._kept or self._kept[0][0] > now:
                 break
-            self._drop(self._kept.popleft()[1], certain, now, at_once=True)
+            self._drop(self._kept.popleft()[1], times, now, at_once=True)
         self._set(now)
 
     def is_over(self, end: int, write: Dot) -> bool:
         """Whether it is certain that the end has passed which this write gives to something."""
-        return end <= self._certain() and write not in self._earlier
+        own, foreign = self._lower_bounds()
+        is_own = write[0] == self._store.replica
+        return end <= (own if is_own else foreign) and write not in self._earlier
 
-    def _certain(self) -> int:
-        """The time that it is at least. What is from `_earlier` may end later all the same."""
+    def _lower_bounds(self) -> tuple[int, int]:
+        """Return the times up to which the writes of this process, and other writes, have expired.
+
+        This process keeps its own writes consistent with its time, even if that time is wrong. The
+        writes in `_earlier` may expire later than either result says.
+        """
         if self._earlier and self._clock.is_sure:
             self._earlier = CausalContext()
-        return self._clock.certain()
+        return self._clock.certain(), self._clock.confirmed()
 
-    def _drop(self, key: bytes, certain: int, now: int, *, at_once: bool) -> None:
-        doubted = self._earlier
-        if not self._store.drop_ended(key, at_once=at_once, certain=certain, doubted=doubted):
+    def _drop(self, key: bytes, times: tuple[int, int], now: int, *, at_once: bool) -> None:
+        store = self._store
+        is_own = all(write[1] == store.replica for write in store.entries.get(key, ()))
+        certain = times[0] if is_own else times[1]
+        if not store.drop_ended(key, at_once=at_once, certain=certain, doubted=self._earlier):
             self._kept.append((now + KEEP, key))
 
     # Writes of this member under a wrong clock.
 
-    def _look_at_written(self, now: int) -> None:
-        """The clock was set: begin to look at all writes that end."""
-        self._written = list({**self._store.ends.at, **self._store.ends.hidden})
-        self._correct(now)
+    def correct_writes(self, now: int) -> None:
+        """Begin to correct the expiry of the writes that this process made before a clock step."""
+        self._needs_confirmation = False
+        if self._clock.changes:
+            self._written = list({**self._store.ends.at, **self._store.ends.hidden})
+            self._correct(now)
+
+    def correction(self, write: Dot) -> int:
+        """Return how far to move the expiry that a write has set, in nanoseconds.
+
+        A later expiry is always safe. An earlier one destroys the entry if the new time is wrong, so
+        it waits until a majority confirms that time.
+        """
+        ahead = self._clock.correction(write[1]) if write[0] == self._store.replica else 0
+        if ahead < 0 and not self._clock.is_confirmed:
+            self._needs_confirmation = True
+            return 0
+        return ahead
 
     def _correct(self, now: int) -> None:
         """Let writes live for as long as they were to. Only what a reader would see is written
@@ -137,20 +180,19 @@ class Endings:
             writes: list[tuple[bytes, Payload, int]] = []
             for key in self._written[-ENDED_AT_ONCE:]:
                 stamp, replica, event, payload = (*store.entries.get(key, ()), NOBODY)[0]
-                ahead = self._clock.correction(event) if replica == store.replica else 0
+                ahead = self.correction((replica, event))
                 if ahead and type(payload) in ENDING:
                     end = max(0, payload.end + ahead // TENTH)
                     store.will_end(key, end)
                     writes.append((key, Timed.of(end, payload.data[END_BYTES:]), stamp))
             del self._written[-ENDED_AT_ONCE:]
             if writes:
-                limits, store.limits = store.limits, None
-                try:
+                with store.unlimited():
                     store.change(writes, ())
-                finally:
-                    store.limits = limits
         if self._written:
             self._timers.set("wrong ends", now + MILLISECOND, self._correct)
+        elif not self._needs_confirmation:
+            self._clock.corrected_at = self._clock.uptime
 
 
 NOBODY = (0, "", 0, None)

@@ -7,7 +7,6 @@ It waits until the time is certain: see `coterie.gossip.common_clock`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 
 from coterie.crdt import CrdtError, LWWMap, Store
@@ -16,6 +15,8 @@ from coterie.crdt.keys import encode_key
 from coterie.crdt.store import INTERNAL
 from coterie.gossip.shared import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
+
+from .endings import OVERDUE, OVERDUE_GRACE, Endings
 
 TIMES = INTERNAL + "ends"
 """The name of the map with the times, in milliseconds since 1970."""
@@ -33,9 +34,11 @@ LOOK = 10 * SECOND
 class NameEndings:
     """Drops the names whose time has come."""
 
-    def __init__(self, shared: Shared, store: Store, is_over: Callable[[int, Dot], bool]) -> None:
-        """`is_over` tells whether an end has passed for certain that a write has set."""
-        self._is_over = is_over
+    def __init__(self, shared: Shared, store: Store, endings: Endings) -> None:
+        self._endings = endings
+        endings.on_clock_change = self.look
+        self._not_before: dict[Dot, int] = {}
+        """For each expiry, the earliest time at which this member acts on it."""
         self._membership = shared.membership
         self._timers = shared.timers.scope(NameEndings)
         self._store = store
@@ -67,18 +70,45 @@ class NameEndings:
             return
         times = store.open(TIMES, LWWMap)
         if store.frozen or not len(times):
+            self._not_before = {}
             return
+        if store.in_batch:
+            self._timers.set("name ending", now + PAUSE, self.look)
+            return
+        self.correct_writes()
         first = all(me < other.name for other in self._membership.others())
         grace = 0 if first else GRACE
-        now_there = store.clock.present() - grace
-        wait = LOOK
+        present, wait = store.clock.present(), LOOK
+        known, self._not_before = self._not_before, {}
         for name, end in times.value.items():
             at = int(str(end)) * MILLISECOND if str(end).isdecimal() else 0
-            entry = times._entry(encode_key(name))
-            if at > now_there or not all(self._is_over(at + grace, w[1:3]) for w in entry[:1]):
-                wait = min(wait, at - now_there) if at > now_there else wait
+            write = times._entry(encode_key(name))[0][1:3]
+            # An expiry that arrives overdue may come from a writer whose clock is behind.
+            is_overdue = at < present - OVERDUE and write[0] != store.replica
+            not_before = self._not_before[write] = known.get(
+                write, now + OVERDUE_GRACE * is_overdue
+            )
+            left = max(at + grace - present, not_before - now)
+            if left > 0 or not self._endings.is_over(at + grace, write):
+                wait = min(wait, left if left > 0 else SECOND)
                 continue
-            with suppress(KeyError, CrdtError):
-                store.drop(str(name))
-            del times[name]
+            with store.unlimited():
+                with suppress(KeyError, CrdtError):
+                    store.drop(str(name))
+                del times[name]
         self._timers.set("name ending", now + wait, self.look)
+
+    def correct_writes(self) -> None:
+        """Correct the expiry times that this process set before a clock step."""
+        store = self._store
+        if store.in_batch or not self._not_before:  # `set` is always followed by `look`
+            return
+        times = store.open(TIMES, LWWMap)
+        for name, end in times.value.items():
+            stamp, replica, number, _ = times._entry(encode_key(name))[0]
+            ahead = self._endings.correction((replica, number))
+            if ahead and isinstance(end, int):
+                # The timestamp stays, so that a later change by another member still wins.
+                write = times._prefix + encode_key(name), max(0, end + ahead // MILLISECOND), stamp
+                with store.unlimited():
+                    store.change([write], ())

@@ -19,7 +19,7 @@ from hashlib import blake2b
 
 from coterie.crdt import CausalContext, CrdtError, Store
 from coterie.crdt.batch import Missing
-from coterie.crdt.context import Dot, Span
+from coterie.crdt.context import Span
 from coterie.crdt.fragment import Fragment
 from coterie.gossip.member import Claim
 from coterie.gossip.members.reconnect import Reconnect
@@ -28,10 +28,11 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import HASH_BYTES, Compare, Delta, Fetch, Pull
 from coterie.gossip.wire.sealing import Dropped
 
+from .absences import Absences
 from .baselines import Baselines
 from .comparisons import Comparisons
-from .counter_parts import CounterParts
 from .differences import Differences
+from .endings import Endings
 from .name_endings import NameEndings
 from .stability import Stability
 from .window import WINDOW, WINDOW_MAX, next_window
@@ -81,11 +82,10 @@ class Replication:
         store: Store,
         reconnect: Reconnect,
         expected: Callable[[], Collection[str]],
-        is_over: Callable[[int, Dot], bool],
+        absences: Absences,
+        endings: Endings,
     ) -> None:
-        """`expected` gives the names of all members that may have what this one wrote. `is_over`
-        tells whether an end has passed for certain that a write has set.
-        """
+        """`expected` gives the names of all members that may have what this one wrote."""
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Replication)
@@ -118,18 +118,19 @@ class Replication:
         """The version of the store at which a member had other leaves, and since when."""
         self._repaired = 0
         self._troubles = shared.troubles
+        self._work = shared.work
         self._context: tuple[int, CausalContext] = (-1, CausalContext())
         self.baselines = Baselines(shared, store)
-        self.stability = Stability(shared, store, reconnect, expected, self._has_cut)
-        self._parts = CounterParts(shared, store, self.stability.all_count)
-        self.name_endings = NameEndings(shared, store, is_over)
+        self.stability = Stability(shared, store, reconnect, expected, absences, self._has_cut)
+        self.name_endings = NameEndings(shared, store, endings)
         self.comparisons = Comparisons(shared, store, self._next_session, self._compared)
         self.differences = Differences(shared, store)
 
     def _has_cut(self, now: int) -> None:
         """The log was cut: tidy what grows with the number of boots."""
         self.baselines.look()
-        self._parts.look(now)
+        if self._store.lanes is not None and self._store.lanes.tombstones:
+            self._work.add("lanes")
         self.name_endings.look(now)
 
     # The hash that probes carry.
@@ -158,6 +159,11 @@ class Replication:
             self.stability.look_soon(now)
         if now >= self._next_push and self._membership.others():
             self.push(now)  # in this step, and not in one of its own
+
+    def flush(self, now: int) -> None:
+        """Push all local writes immediately."""
+        self.gather(now)
+        self.push(now)
 
     def _queue(self, key: bytes, slots: tuple[Span, ...], now: int) -> None:
         self._unpushed[key] = self._unpushed.get(key, ()) + slots
@@ -436,12 +442,19 @@ class Replication:
             name for name in others if name in self._seen and self._seen[name].covers(context)
         )
 
+    def is_held_by_all(self, now: int) -> bool:
+        """Return whether every member that counts for stability is known to hold all local data."""
+        context = self._store.context
+        if not context:
+            return True
+        is_complete = len(self.held_by(context)) == len(self._membership.others())
+        return is_complete and not self.stability.is_waiting(now)
+
     def solicit(self, now: int) -> None:
         """Push what is queued, and request an acknowledgement: a pull without a session makes each
         member that is not known to hold all of our data answer with its context.
         """
-        self.gather(now)
-        self.push(now)
+        self.flush(now)
         holders = self.held_by(self._store.context)
         for other in self._membership.others():
             if other.name not in holders:

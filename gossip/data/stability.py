@@ -4,10 +4,10 @@ An event is *stable* when each member that counts has seen it, and this member h
 others wrote before they had seen it. Contexts tell both: a member's context has the events of its
 own from before that moment, so it is enough that ours covers it.
 
-The members that run count, and also those that are expected and do not run: their hosts are silent,
-perhaps behind a cut, or this member has just started and has not met them yet. When they are away
-for longer than the horizon (`Timing`), or the log gets long, only running members count. A member
-that comes back after that compares all keys (`comparisons.py`).
+The running members count. So do absent members that may return with writes: those that are expected,
+and those whose data directory may hold unsent writes (`absences.py`). When a member is away for longer
+than the horizon (`Timing`), or the log gets too long, it stops counting. If it returns after that, it
+catches up by range sync (`comparisons.py`).
 """
 
 from __future__ import annotations
@@ -19,9 +19,11 @@ from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.shared import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
 
+from .absences import Absences
+
 ENDED_FOR = 600 * SECOND
-"""How long a failed member counts although its process seems to have ended. A firewall that rejects
-datagrams looks the same, and the member behind it may go on with its data."""
+"""How long a failed member without a data directory counts although its process seems to have exited.
+A firewall that rejects datagrams looks the same, and the member behind it may still run."""
 
 CUT_EVERY = 100 * MILLISECOND
 """The least time between two cuts. Events that pile up for longer are spread over more memory,
@@ -40,6 +42,7 @@ class Stability:
         store: Store,
         reconnect: Reconnect,
         expected: Callable[[], Collection[str]],
+        absences: Absences,
         cut: Callable[[int], None],
     ) -> None:
         """`expected` gives the names of all members that may have what this one wrote; `cut` is
@@ -50,6 +53,7 @@ class Stability:
         self._timers = shared.timers.scope(Stability)
         self._store = store
         self._expected = expected
+        self._absences = absences
         self._reconnect = reconnect
         self._has_cut = cut
         self._seen: dict[str, CausalContext] = {}
@@ -84,9 +88,15 @@ class Stability:
         for known in (self._seen, self._settling, self._settled):
             known.pop(name, None)
 
-    def all_count(self) -> bool:
-        """Whether every member that is away is still waited for."""
-        return not self._given_up
+    def is_waiting(self, now: int) -> bool:
+        """Return whether a member that counts is absent."""
+        there = {claim.name for claim in (self._membership.me, *self._membership.others())}
+        return bool(self._away(there, now) - self._given_up.keys() or self._absences.awaited())
+
+    def has_heard_from_all(self, now: int) -> bool:
+        """Return whether this process has what each member held at some time since they met."""
+        running = self._membership.others()
+        return not self.is_waiting(now) and all(self._settle(c.name) is not None for c in running)
 
     def _cut(self, now: int) -> None:
         stable = self._stable(now)
@@ -109,6 +119,9 @@ class Stability:
         away = self._away({*running, self._membership.me.name}, now)
         if long:
             self._given_up |= dict.fromkeys(sorted(away))
+            self._absences.give_up()
+        elif self._absences.awaited():
+            return None
         for name in (*running, *sorted(away - self._given_up.keys())):
             seen = self._settle(name)
             if seen is None:

@@ -26,6 +26,7 @@ from coterie.gossip.health import Health
 from coterie.gossip.identity import Identity, is_proven, member_id
 from coterie.gossip.listener import OF_MEMBERS, Listener, Work
 from coterie.gossip.member import (
+    UNSENT,
     Address,
     Claim,
     Member,
@@ -540,9 +541,12 @@ class Membership:
 
     # Ourselves.
 
-    def leave(self) -> None:
-        """Announce that we leave. We refute nothing after that."""
-        self._declare(self.me._replace(state=State.LEFT))
+    def leave(self, *, has_unsent: bool = False) -> None:
+        """Announce that this member leaves, and whether others may lack some of its data.
+
+        The member refutes nothing after that.
+        """
+        self._declare(self.me._replace(state=State.LEFT, more=self.me.more + UNSENT * has_unsent))
 
     def move(self, address: Address) -> None:
         """Announce a new address of ours."""

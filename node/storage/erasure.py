@@ -40,24 +40,34 @@ class Erasure:
     """The members that have not confirmed it, by name: the failed ones too."""
 
 
-async def is_gone(store: Store, disk: Disk | None, save: Callable[[], None], seen: Any) -> bool:
+async def is_gone(
+    store: Store, disk: Disk | None, save: Callable[[], None], seen: Any, purge: Callable[[], None]
+) -> bool:
     """Return True when nothing is left here of what was removed up to a `mark`, and False when the
-    disk does not allow that. `save` gives the disk what it lacks.
+    disk does not allow that. `save` gives the disk what it lacks, and `purge` removes the
+    tombstones of the erased counters.
     """
     replica, last = seen
     removed = CausalContext([(str(replica), 1, int(last))] if last else [])
     while not store.stable.covers(removed):  # noqa: ASYNC110  # it has no event
         await trio.sleep(LOOK_AGAIN)
     # By now, all removals are here. But the log has the keys of those that another member lacks.
-    logged = CausalContext((name, 1, max(log)) for name, log in store.log.items() if log)
-    while store.unlogged or not store.stable.covers(logged):  # noqa: ASYNC110
-        await trio.sleep(LOOK_AGAIN)
+    await _until_log_is_truncated(store)
+    purge()
+    await _until_log_is_truncated(store)
     store.history.clear()
     save()
     if disk is not None:
         await disk.flush()
         return await _leave_nothing(disk)
     return True
+
+
+async def _until_log_is_truncated(store: Store) -> None:
+    """Return when all members have seen the updates that are in the log now."""
+    logged = CausalContext((name, 1, max(log)) for name, log in store.log.items() if log)
+    while store.unlogged or not store.stable.covers(logged):  # noqa: ASYNC110
+        await trio.sleep(LOOK_AGAIN)
 
 
 async def _leave_nothing(disk: Disk) -> bool:

@@ -41,6 +41,7 @@ class Boot:
     started: int
     listed_at: list[int] = field(default_factory=list)
     """The times at which all other members listed it, or the crashed process before it."""
+    stepped_at: int = 0
     peak_wall: int = 0
     """The latest time that its wall clock has shown."""
     exited: int | None = None
@@ -161,7 +162,7 @@ class Exemptions:
     def stepped(self, host: Host, peer: Peer, now: int) -> None:
         """Record the clock of a process after a step, and sample the cluster when that is due."""
         boot = self.boots[host.index]
-        boot.peak_wall = max(boot.peak_wall, host.clocks.wall())
+        boot.stepped_at, boot.peak_wall = now, max(boot.peak_wall, host.clocks.wall())
         if abs(host.clocks.error) > STEP // 2:
             self.wrong_clocks.add(host.index)
         if self.wrong_clocks and not self._most_clocks_wrong and peer.readiness.ready:
@@ -220,7 +221,7 @@ class Exemptions:
         boot = write.boot
         if boot.exited is None:
             return boot.host in survivors
-        saved = boot.exited - write.at > DURABLE_AFTER and not boot.has_faulty_disk
+        saved = boot.stepped_at - write.at > DURABLE_AFTER and not boot.has_faulty_disk
         directories = [host.disk.identity for host in survivors if not host.diskless]
         return saved and boot.directory in directories and boot.directory not in self.copied
 
@@ -239,7 +240,7 @@ class Exemptions:
         is_given_up = boot.was_forced_out or absent >= min(stability.ENDED_FOR, timing.reap_after)
         latest = self._last_in.get(boot.directory)
         is_lost = latest is not None and put.dot not in latest.peer.store.context
-        is_recent = (boot.exited or 0) - put.at <= DURABLE_AFTER and boot.lost_power
+        is_recent = boot.stepped_at - put.at <= DURABLE_AFTER and boot.lost_power
         is_rolled_back = has_exited and (is_recent or boot.has_faulty_disk or is_lost)
         copies = [at for at in self._copies_restored if put.at <= at <= spread.at]
         blank = [at for at in self._blank_starts if listed[-1] <= at <= spread.at]

@@ -23,9 +23,11 @@ def examined(
     corrupted.
     """
     peers = [(host, host.peer) for host in hosts if host.running and host.peer is not None]
+    # A member without a configured name may change its name while datagrams are in flight.
+    allowed = (*ALLOWED, *["not for us"] * any(host.hostname for host in hosts))
     for host, peer in peers:
         report.checked("sound", "self-alive", *["clean"] * intact)
-        for name, detail in (*_unsound(peer), *_unclean(peer, intact=intact)):
+        for name, detail in (*_unsound(peer), *_unclean(peer, allowed, intact=intact)):
             yield Broken(invariant_of(name), host.name, now, detail)
     for name, host, detail in (*_unequal(peers, may_differ, now), *_invented(peers)):
         yield Broken(invariant_of(name), host.name, now, detail)
@@ -38,7 +40,7 @@ def _unsound(peer: Peer) -> Iterator[tuple[str, str]]:
         yield "sound", str(broken).partition("\n")[0] or "an assertion without a message"
 
 
-def _unclean(peer: Peer, *, intact: bool) -> Iterator[tuple[str, str]]:
+def _unclean(peer: Peer, allowed: Sequence[str], *, intact: bool) -> Iterator[tuple[str, str]]:
     # Some reasons occur without corruption. "refusal unknown": a host refuses every datagram for a
     # process that is gone, and only refused probes are recognised. "stale": a pull that arrives
     # after the next one is answered once. "own name": a member that was behind a NAT tries to join
@@ -47,7 +49,7 @@ def _unclean(peer: Peer, *, intact: bool) -> Iterator[tuple[str, str]]:
     dropped = {
         reason: count
         for reason, count in peer.statistics().dropped.items()
-        if count and reason not in ALLOWED
+        if count and reason not in allowed
     }
     if intact and dropped:
         yield "clean", f"dropped {dropped}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext, CrdtError
@@ -14,7 +15,7 @@ from coterie.sim.invariants.promises import Report
 from coterie.sim.machine.clocks import EPOCH
 from coterie.sim.machine.event_queue import SECOND
 from coterie.sim.machine.host import Host
-from coterie.sim.oracle.histories import ABSENT, Effect, History, Operation, Seen
+from coterie.sim.oracle.histories import ABSENT, Effect, History, Operation, Seen, Timeline
 from coterie.sim.value_paths import Place, same
 
 COUNTERS = ("counter", "gcounter", "bounded")
@@ -141,17 +142,11 @@ class Oracle:
     def _set_expiry(self, write: Operation, change: Change, receipts: Receipts) -> None:
         assert change.ttl is not None
         assert change.cell.key is not None
-        deadline = write.origin.at + change.ttl
-        if change.ttl < 0:
-            write.expiry = 0, FOREVER
-            write.may_be_rewritten = bool(self._exemptions.wrong_clocks)
-            return
-        write.expiry = deadline, deadline
+        write.expiry = change.ttl if change.ttl < 0 else write.origin.at + change.ttl
         assigned = self._open(receipts, change.cell.place).ends_at(change.cell.key) * SECOND - EPOCH
-        if abs(assigned - deadline) > SECOND // 2:
-            self._report.exempt("the writer's clock was wrong")
-            write.expiry = min(assigned, deadline), max(assigned, deadline)
-            write.may_be_rewritten = True
+        if assigned < write.expiry - SECOND // 2:
+            self._report.exempt("the writer's clock was behind")
+            write.assigned_expiry = assigned
 
     def expires(self, name: str, at: int) -> None:
         """Record that a client asked for a name to be dropped at this time."""
@@ -267,19 +262,16 @@ class Oracle:
     ) -> str:
         """Return "" if a key may have the value `found`, or else the values that it may have."""
         exemptions, allowed = self._exemptions, []
-        has_ttl = any(each.expiry[0] != FOREVER for each in history.operations)
+        has_ttl = any(each.expiry is not None for each in history.operations)
         if has_ttl and exemptions.most_clocks_were_wrong():
             return ""
         slack = exemptions.slack
-        for moment in (now - slack, now + slack) if has_ttl else (now,):
-            for winner in history.winners(
-                seen,
-                moment if clock_is_right else None,
-                lambda put, delete: exemptions.outlived_tombstone(put, delete, now),
-            ):
-                if same(winner, found) or (winner is ABSENT and found is None):
-                    return ""
-                allowed.append(_shown(winner))
+        latest = now + slack if clock_is_right else FOREVER
+        time = Timeline(now - slack, latest, has_ttl and bool(exemptions.wrong_clocks))
+        for winner in history.winners(seen, time, partial(exemptions.outlived_tombstone, now=now)):
+            if same(winner, found) or (winner is ABSENT and found is None):
+                return ""
+            allowed.append(_shown(winner))
         return " or ".join(dict.fromkeys(allowed))
 
     def may_have_lost_increments(self, place: Place) -> bool:
@@ -301,7 +293,11 @@ class Oracle:
         return bool(reason)
 
     def _seen(self, receipts: Receipts, cell: Cell) -> Seen:
-        return self.histories[cell].seen(receipts.complete[cell], receipts.partial[cell])
+        history, partial = self.histories[cell], receipts.partial[cell]
+        if cell.place.kind == "bounded":
+            # Members pass rights on by themselves, together with the totals of the replica.
+            partial = (1 << len(history.operations)) - 1
+        return history.seen(receipts.complete[cell], partial)
 
     def _open(self, receipts: Receipts, place: Place) -> Any:
         """Return the live value at a place, or None if a value of another type is there."""

@@ -47,10 +47,20 @@ class Operation:
     """What the client's member had at the time."""
     timestamps: tuple[int, int] = (0, 0)
     """The bounds of the timestamp that orders concurrent writes."""
-    expiry: tuple[float, float] = (float("inf"), float("inf"))
-    """The earliest and the latest time at which the write expires."""
-    may_be_rewritten: bool = False
-    """Whether the writer's clock was wrong, so that the writer may write the value again."""
+    expiry: int | None = None
+    """The true time at which the write expires, if it has a TTL."""
+    assigned_expiry: int | None = None
+    """The expiry that the writer assigned, if its clock was behind."""
+
+
+class Timeline(NamedTuple):
+    """What is known about the time of a read."""
+
+    earliest: float
+    latest: float
+    """Clocks may differ a little, so an entry expires at some time between these two."""
+    has_wrong_clocks: bool
+    """Whether writers may have written their entries again, to adjust the expiry to a new time."""
 
 
 class History:
@@ -71,14 +81,11 @@ class History:
 
     def survivors(self, seen: Seen) -> Seen:
         """Return the operations that no later operation has replaced or cancelled."""
-        dead = maybe_dead = unconfirmed = rewritten = 0
+        dead = maybe_dead = unconfirmed = 0
         for bit, operation in self._numbered():
             if operation.effect is Effect.ADD:
                 continue
             maybe_dead |= operation.seen.possible
-            if operation.may_be_rewritten:
-                rewritten |= bit
-                maybe_dead = -1
             if not seen.certain & bit:
                 unconfirmed |= operation.seen.possible
             elif operation.effect is Effect.WRITE:
@@ -86,7 +93,22 @@ class History:
             else:
                 # A removal skips whatever an earlier operation had already removed.
                 dead |= operation.seen.certain & ~unconfirmed
-        return Seen(seen.certain & ~maybe_dead, seen.possible & ~dead | rewritten)
+        return Seen(seen.certain & ~maybe_dead, seen.possible & ~dead)
+
+    def _with_rewrites(self, live: Seen) -> Seen:
+        """Return the survivors if each write with a TTL may have been written again.
+
+        The copy keeps its timestamp. It replaces the concurrent writes that it beats, and survives
+        a concurrent removal.
+        """
+        certain, possible = live
+        for bit, write in self._numbered():
+            if write.expiry is not None:
+                possible |= bit
+                for other_bit, other in self._numbered():
+                    if other.timestamps[0] <= write.timestamps[1] and not (other.seen.certain | other_bit) & bit:
+                        certain &= ~other_bit
+        return Seen(certain, possible)
 
     def allows_sum(self, seen: Seen, value: int, *, minimum: int | None = None) -> str:
         """Return "" if a counter may read `value`, or else a description of the allowed values."""
@@ -109,26 +131,25 @@ class History:
         return required, allowed
 
     def winners(
-        self, seen: Seen, now: int | None, is_late: Callable[[Origin, Origin], bool]
+        self, seen: Seen, time: Timeline, is_late: Callable[[Origin, Origin], bool]
     ) -> Iterator[Any]:
         """Yield the values that a last-writer-wins key may have.
 
         Args:
             seen: What the reader has.
-            now: The true time, or None if the reader's clock may be wrong.
+            time: When it reads.
             is_late: Tells whether a put may have arrived after a delete was forgotten.
         """
         live = self.survivors(seen)
-        certain = [
-            write
-            for write in self._select(live.certain, Effect.WRITE)
-            if write.expiry[0] > (float("inf") if now is None else now) or _is_permanent(write)
-        ]
+        if time.has_wrong_clocks:
+            live = self._with_rewrites(live)
+        certain = [w for w in self._select(live.certain, Effect.WRITE) if _lasts(w, time.latest)]
         if not certain:
             yield ABSENT
         beaten = []
         for write in self._select(live.possible, Effect.WRITE):
-            if now is not None and write.expiry[1] < now:
+            # A wrong clock may keep an entry for too long.
+            if write.expiry is not None and 0 <= write.expiry < time.earliest and not time.has_wrong_clocks:
                 continue
             if any(write.timestamps[1] < other.timestamps[0] for other in certain):
                 beaten.append(write)
@@ -146,5 +167,9 @@ class History:
         return (each for bit, each in self._numbered() if mask & bit and each.effect is effect)
 
 
-def _is_permanent(write: Operation) -> bool:
-    return write.expiry[0] == float("inf")
+def _lasts(write: Operation, until: float) -> bool:
+    """Return whether a write is certain not to expire before `until`."""
+    # A writer corrects an early expiry when it learns the cluster time, unless it exits first.
+    if write.assigned_expiry is not None and write.origin.boot.exited is not None:
+        return write.assigned_expiry > until
+    return write.expiry is None or write.expiry > until

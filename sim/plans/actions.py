@@ -614,8 +614,10 @@ def _changed(sim: Simulation, node: str, where: Place, do: str, given: list[Any]
     try:
         value = where.open(sim[node])
         if do == "transfer":
-            given = [given[0], sim._world.member_of(given[1])]
-            if sim[node].members().get(given[1]) != "alive":
+            own, to = sim._world.member_of(node), sim._world.member_of(given[1])
+            is_name_conflict = own == to and node != given[1]
+            given = [given[0], to]
+            if is_name_conflict or sim[node].members().get(to) != "alive":
                 return False
     except CrdtError:
         return False

@@ -80,6 +80,7 @@ def rest(sim: Simulation, core: Sequence[str]) -> None:
     peers = [peer for _, peer in _peers(sim, core)]
     timing = peers[0]._timing
     pause = REST_INTERVALS * max(timing.probe_interval, timing.gossip_interval) / SECOND
+    keys = [peer._channel.pairs.public for peer in peers]
     sim.run(pause + under_way(sim._world.network.faults))
     before = sum(peer.statistics().datagrams_sent for peer in peers)
     sim.run(pause)
@@ -87,6 +88,8 @@ def rest(sim: Simulation, core: Sequence[str]) -> None:
     often = min(timing.probe_interval, timing.reconnect_interval) / SECOND
     # Copies of shards that wait for a member that is cut off are asked about again.
     is_idle = not any(peer.shards.placement.lacking() for peer in peers)
+    # A plan can shorten the lifetime of session keys, and a new key is announced to all members.
+    is_idle &= keys == [peer._channel.pairs.public for peer in peers]
     sim._world.watch.report.checks["quiet"] += is_idle
     if is_idle and sent > QUIET_DATAGRAMS * len(peers) * (1 + pause / often):
         detail = f"{sent} datagrams of {len(peers)} members in {pause:g} s"
@@ -189,7 +192,8 @@ def waiting(sim: Simulation, core: Collection[str]) -> Iterator[str]:
         for other, state in states.items():
             if other not in members and state not in {"failed", "left"}:
                 yield f"{name} still holds {other} {state}, which is cut off"
-        if len(core) > 1 and peer.quorum.state != (right := _quorum(peer)):
+        right = _quorum(peer, sim._hosts[name].expected)
+        if len(core) > 1 and peer.quorum.state != right:
             yield f"{name} takes itself for a part of the {peer.quorum.state}, not of the {right}"
     digest = ""
     for name, peer in peers:
@@ -202,9 +206,10 @@ def waiting(sim: Simulation, core: Collection[str]) -> Iterator[str]:
     yield from sim._world.watch.waiting(core)
 
 
-def _quorum(peer: Peer) -> str:
+def _quorum(peer: Peer, names: Collection[str] | None) -> str:
     """The part of the cluster that a member is in, by how many it sees and how many it expects."""
-    there = sum(member.state in {"alive", "suspect"} for member in peer.members())
+    present = [member.name for member in peer.members() if member.state in {"alive", "suspect"}]
+    there = sum(names is None or name in names for name in present)
     return "majority" if 2 * there > peer.quorum.expected else "minority"
 
 

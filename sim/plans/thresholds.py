@@ -49,9 +49,7 @@ THRESHOLDS: Mapping[str, Threshold] = {
     "scanned_values": Threshold("gossip.data.rights.LOOKED_AT", 2, 8),
     "backup_keys": Threshold("crdt.backup.TAKEN_AT_ONCE crdt.backup.PIECE_KEYS", 2, 30),
     "admission_requests": Threshold("gossip.admission.ASKED_AT_ONCE", 1, 3),
-    "counter_parts": Threshold(
-        "crdt.counter.ENDED_PARTS_MAX gossip.data.counter_parts.BOOTS", 1, 4
-    ),
+    "uncached_parts": Threshold("crdt.counter.FEW_PARTS", 1, 3),
     "repair_after": Threshold("gossip.data.replication.REPAIR_AFTER", 1.0, 5.0),
     "exited_member_wait": Threshold("gossip.data.stability.ENDED_FOR", 0.5, 5.0),
     "expired_retention": Threshold("gossip.data.endings.KEEP", 5.0, 20.0),

@@ -17,6 +17,9 @@ from coterie.sim.plans.plan import Step
 BOOTS_MAX = 40
 """The maximum number of restarts in one story."""
 
+CONTESTED = ("contested-0", "contested-1", "contested-2")
+"""The map keys that stories change."""
+
 
 class Story:
     """A list of steps under construction, and its current time."""
@@ -52,6 +55,16 @@ class Story:
             OPERATIONS[self.subject](self, self.random.choice(nodes))
             self.wait(0.001, 0.05)
 
+    def supply(self, node: str) -> None:
+        """Add operations that give the other nodes something to delete, reset or inherit."""
+        if self.subject == "map":
+            for key in CONTESTED:
+                self.do("put", node=node, name="settings", key=key, value=self.random.randrange(10**6))
+        elif self.subject == "rights":
+            self.do("increment", node=node, name="tickets", type="bounded", amount=10)
+        else:
+            self.do("increment", node=node, name="visitors", amount=self.random.randint(1, 999))
+
     def isolate(self, node: str) -> None:
         """Cut a node off, until `heal`."""
         shape = self.random.choice(["isolate", "isolate", "mute"])
@@ -81,8 +94,8 @@ def _count(story: Story, node: str) -> None:
 
 
 def _put_or_delete(story: Story, node: str) -> None:
-    given = {"node": node, "name": "settings", "key": f"contested-{story.random.randrange(2)}"}
-    if story.maybe(0.5):
+    given = {"node": node, "name": "settings", "key": story.random.choice(CONTESTED)}
+    if story.maybe(0.3):
         story.do("put", **given, value=story.random.randrange(10**6))
     else:
         story.do("delete", **given)
@@ -124,16 +137,19 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     absent, *others = story.shuffled()
     story.burst(story.names, 6)
     story.burst([absent])
+    story.supply(absent)
     story.wait(0.3, 1.5)
     is_cut_off = story.maybe(0.8)
     if is_cut_off:
         story.isolate(absent)
-    story.burst([absent])
+    story.burst([absent], 2)
+    story.supply(absent)
     if not is_cut_off or story.maybe(0.75):
         story.wait(0.001, 0.5)
         story.stop(absent, graceful=0.4)
         if story.maybe(0.4):  # a second member stops before it notices
-            story.burst(others[:1])
+            story.supply(others[0])
+            story.wait(0.001, 0.05)
             story.stop(others[0], graceful=0.8)
         story.wait(0.1, 4.0)
         if story.maybe(0.7):
