@@ -29,7 +29,7 @@ from .fragment import NOTHING, Entry, Fragment, Mark, NewWrite, is_seen
 from .paths import require_type, walk
 from .schema import TYPES
 from .store import Store
-from .store_format import STORE, decode_fragment
+from .store_format import INTERNAL, STORE, decode_fragment, parse_key
 from .values import REMOVED
 
 TAKEN_AT_ONCE = 1000
@@ -200,6 +200,8 @@ class Undelete:
             kind = TYPES[store.schema.leaf_type(key).KIND]
             if not entry or not kind.visible(entry) or is_over(entry[0][3], store.clock):
                 continue
+            if parse_key(key)[0].startswith(INTERNAL):
+                continue  # the members have removed it themselves, such as presence or an expiry
             if issubclass(kind, PNCounter):
                 self._keep(key, entry)
             elif not store.shown(key) and self._fits(key):

@@ -143,9 +143,10 @@ class LeafHashes:
 
     def range_keys(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
         """The keys from `low` to before `high` of which something is known, in order."""
+        # First, because it hides expired keys. A key in neither list would count as deleted.
+        visible = self._kernel.order.range(low, high)
         self.hash_leaves(len(self.changed))
-        hidden = [*self.hidden.irange(low, high, (True, False))]
-        return merge(self._kernel.order.range(low, high), hidden)
+        return merge(visible, [*self.hidden.irange(low, high, (True, False))])
 
     def leaf_hashes(self, low: bytes, high: bytes | None) -> Iterator[tuple[bytes, int]]:
         """The same keys, each with the hash of its live writes; 0 for none. It has `HASH_BITS`."""

@@ -1065,20 +1065,13 @@ class Peer(NamedValues, Messaging):
             if store.unsent:
                 self._replication.gather(now)
             self._endings.plan(now)
-        if self._persistence.pending or store.is_unsaved:
-            records = self._persistence.take(store)
-            if records:
-                self._outbox.effects.append(Persist(records, tells=bool(self._unsaved)))
-                if self._unsaved:
-                    self._saving.append(self._unsaved)
-                    self._unsaved = []
-        if self._unsaved:  # for what is on its way to the disk already, or there
-            waiting, self._unsaved = self._unsaved, []
-            if self._saving:
-                self._saving[-1].extend(waiting)
-            else:
-                for do in waiting:
-                    do(now)
+        records = self._persistence.take(store) if self._persistence.pending or store.is_unsaved else ()
+        if records or self._unsaved:
+            # Without new records, the callbacks still wait: earlier records may be in flight.
+            self._outbox.effects.append(Persist(records, tells=bool(self._unsaved)))
+            if self._unsaved:
+                self._saving.append(self._unsaved)
+                self._unsaved = []
 
     def _when_saved(self, do: Callable[[int], None], now: int) -> None:
         """Do something when all that was kept until now is on the disk; at once without one."""

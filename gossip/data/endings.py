@@ -64,6 +64,8 @@ class Endings:
         meanwhile."""
         self._written: list[bytes] = []
         """The keys whose ends may have to be written anew."""
+        self._slept_after = 0
+        """The last update of this process before its host slept. The uptime may be wrong since."""
         self._grace_until = 0
         self._needs_confirmation = False
         """Whether some expiry has to be moved earlier once a majority confirms the time."""
@@ -95,6 +97,7 @@ class Endings:
         self._changes = self._clock.changes
         if any(change.slept for change in self._changes):
             self._earlier = self._store.context.copy()
+            self._slept_after = self._earlier.last(self._store.replica)
         self._timers.set("ending", now + MILLISECOND, self._end)
         self._timers.set("wrong ends", now + CORRECT_AFTER, self.correct_writes)
 
@@ -128,8 +131,10 @@ class Endings:
     def is_over(self, end: int, write: Dot) -> bool:
         """Whether it is certain that the end has passed which this write gives to something."""
         own, foreign = self._lower_bounds()
-        is_own = write[0] == self._store.replica
-        return end <= (own if is_own else foreign) and write not in self._earlier
+        return end <= (own if self._is_own(write) else foreign) and write not in self._earlier
+
+    def _is_own(self, write: Dot) -> bool:
+        return write[0] == self._store.replica and write[1] > self._slept_after
 
     def _lower_bounds(self) -> tuple[int, int]:
         """Return the times up to which the writes of this process, and other writes, have expired.
@@ -143,7 +148,7 @@ class Endings:
 
     def _drop(self, key: bytes, times: tuple[int, int], now: int, *, at_once: bool) -> None:
         store = self._store
-        is_own = all(write[1] == store.replica for write in store.entries.get(key, ()))
+        is_own = all(self._is_own(write[1:3]) for write in store.entries.get(key, ()))
         certain = times[0] if is_own else times[1]
         if not store.drop_ended(key, at_once=at_once, certain=certain, doubted=self._earlier):
             self._kept.append((now + KEEP, key))

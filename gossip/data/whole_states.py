@@ -32,6 +32,11 @@ class WholeState:
     def join(self, ranges: Iterator[tuple[Range, Fragment]]) -> bool:
         """Join the next range of keys; False when there are no more."""
         for span, fragment in ranges:
+            if not span[0]:
+                # A backup does not say which of its updates were batches, so any may have been.
+                news = {replica for replica, _, _ in fragment.known.beyond(self._store.context)}
+                ends = [(replica, fragment.known.seen(replica)) for replica in sorted(news)]
+                self._store.batches.learn((replica, end, end) for replica, end in ends if end)
             self._store.comparer.join_range(span, fragment)
             return True
         return False

@@ -73,8 +73,8 @@ class Pending:
     target: Claim
     sent: int
     timeout: int
-    relays: dict[str, None] = field(default_factory=dict)
-    """The members that were asked to probe the target for us."""
+    relays: dict[str, int] = field(default_factory=dict)
+    """The members that were asked to probe the target for us, each with its epoch at that time."""
     nacks: dict[str, Nack] = field(default_factory=dict)
     """The answers of those relays that got none from the target."""
     substitutes: tuple[str, ...] = ()
@@ -270,7 +270,7 @@ class Prober:
     def _ask_relays(self, pending: Pending, relays: list[Claim]) -> None:
         request = ProbeRequest(pending.sequence, pending.target.name, pending.target.epoch)
         for claim in relays:
-            pending.relays[claim.name] = None
+            pending.relays[claim.name] = claim.epoch
             self._outbox.send_message(claim, request)
 
     def _replace_relays(self, pending: Pending, now: int) -> None:
@@ -289,7 +289,7 @@ class Prober:
         self._ask_relays(pending, substitutes)
         for name in silent:
             claim = self._membership.get(name)
-            if claim is not None and claim.state is ALIVE:
+            if claim is not None and claim.state is ALIVE and claim.epoch == pending.relays[name]:
                 self._probe_out_of_turn(claim, now, silent=True)
 
     def _choose_relays(self, target: str) -> list[Claim]:
@@ -406,6 +406,7 @@ class Prober:
         timeout = self._membership.rtt.timeout(target.name) * self._health.factor
         sent = now - timeout if silent else now
         due = sent + min(self._timing.probe_interval, VERDICT_TIMEOUTS * timeout)
+        due = max(due, now + self._membership.rtt.timeout(target.name))  # the relays need time
         pending = Pending(self.next_sequence(), target, sent, timeout, due=due, extra=True)
         if silent:
             self._pending[pending.sequence] = pending

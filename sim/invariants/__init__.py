@@ -136,7 +136,7 @@ class Checkers:
         self.records.stepped(host, peer)
         self.verdicts.stepped(host, peer, clock)
         self.departures.stepped(host, peer, now, clock)
-        self.news.stepped(host, clock)
+        self.news.stepped(host, peer, clock)
         if self.members.stepped(host, peer, now, clock):
             self.data.held(host, peer, self._hosts, now)
             if not is_syncing(peer.store):

@@ -21,6 +21,7 @@ from coterie.gossip import (
     NameConflict,
     Peer,
 )
+from coterie.gossip.identity import member_id
 from coterie.gossip.member import Claim
 from coterie.sim.invariants.promises import Report
 from coterie.sim.machine.event_queue import SECOND
@@ -73,6 +74,7 @@ class Told:
     """The events that one process reported."""
 
     boot: int
+    name: str = ""
     clock: int = 0
     """Its own monotonic time at its last step."""
     version: int = -1
@@ -87,20 +89,30 @@ class NewsChecker:
     def __init__(self, report: Report) -> None:
         self._report = report
         self._told: dict[int, Told] = {}
+        self._names: dict[str, set[str]] = {}
+        """The names under which processes have run, by member ID."""
 
-    def stepped(self, host: Host, clock: int) -> None:
+    def stepped(self, host: Host, peer: Peer, clock: int) -> None:
         """A process handled a datagram, a timer or a call; `clock` is its own monotonic time."""
         told = self._told.get(host.index)
         if told is None or told.boot != host.boots:
             told = self._told[host.index] = Told(host.boots)
         told.clock = clock
+        if told.name != peer.name:
+            told.name = peer.name
+            self._names.setdefault(member_id(peer._membership.me.key), set()).add(peer.name)
 
     def told(self, host: Host, peer: Peer, event: MemberEvent, now: int) -> None:
         """A process reported a membership event to its user."""
         member, claim = event.member, peer._membership.get(event.member.name)
+        told = self._told[host.index]
+        if isinstance(event, MemberLeft) and (claim is None or claim.state.running):
+            # A member that takes another name frees the old one immediately.
+            if self._names.get(member.id, set()) - {member.name}:
+                told.last.pop(member.name, None)
+                return
         if isinstance(event, NameConflict) or claim is None:
             return
-        told = self._told[host.index]
         last = told.last.get(member.name)
         self._report.checked("told")
         if member.state not in SAYS[type(event)] or not _follows(event, last, claim):
