@@ -1,9 +1,9 @@
 """Counters that count every change exactly once, also across resets.
 
 A counter consists of *parts*, one leaf each, and each part has one writer. The payload is the
-writer's totals so far. Totals only grow, so concurrent payloads of a leaf are joined with max, number
-by number. A part is named after its replica, except that a `PNCounter` in a cluster has one part for
-each lane (`lanes.py`).
+writer's totals so far. Totals only grow, so concurrent payloads of a leaf are joined with max,
+number by number. A part is named after its replica, except that a `PNCounter` in a cluster has one
+part for each lane (`lanes.py`).
 
 A `PNCounter` also keeps how much of each total resets have seen; its value is the sum of the rest.
 So a reset subtracts exactly the changes that it has seen, concurrent increments survive, and two
@@ -98,7 +98,7 @@ class Sums:
         self.marked: dict[bytes, None] = {}
         """The keys of the parts with take-over marks."""
         self.taken_over: int | None = 0
-        """How much of the marked parts also counts elsewhere, or None if that has to be computed."""
+        """How much of the marked parts also counts elsewhere, or None if that is not computed."""
 
     def __len__(self) -> int:
         return len(self._parts)
@@ -292,7 +292,8 @@ class PNCounter(Counter):
     def _own_key(self) -> bytes:
         """Return the key of the part that this replica increments.
 
-        A part with a take-over mark is left alone: a member of release 0.3.0 has added it to its own.
+        A part with a take-over mark is left alone: a member of release 0.3.0 has added it to its
+        own.
         """
         kernel, lanes = self._kernel, self._kernel.lanes
         if lanes is None:

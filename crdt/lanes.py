@@ -1,12 +1,13 @@
 """The keys of counter parts in a cluster.
 
-A *lane* is the exclusive right to write one part in every `PNCounter`. Each start of a node is a new
-replica, so parts that were named after replicas would pile up. A lane instead passes from one process
-to the next, which continues its totals. `coterie.gossip.data.lanes` decides which process owns a lane.
+A *lane* is the exclusive right to write one part in every `PNCounter`. Each start of a node is a
+new replica, so parts that were named after replicas would pile up. A lane instead passes from one
+process to the next, which continues its totals. `coterie.gossip.data.lanes` decides which process
+owns a lane.
 
 A part that was reset completely is never continued, because its owner may have collected it. The
-next increment starts a part under a key that was never used: `LANE/REPLICA.NUMBER`, or `LANE/NUMBER`
-in a lane that the replica created.
+next increment starts a part under a key that was never used: `LANE/REPLICA.NUMBER`, or
+`LANE/NUMBER` in a lane that the replica created.
 """
 
 from __future__ import annotations

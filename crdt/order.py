@@ -173,7 +173,8 @@ class KeyOrder:
     def aggregate(self, prefix: bytes, make: Callable[[], A], few: int) -> A | list[bytes]:
         """Return the aggregate of the keys under `prefix`, or the keys if there are at most `few`.
 
-        The first call builds the aggregate with `make`. Later calls cost only as much as has changed.
+        The first call builds the aggregate with `make`. Later calls cost only as much as has
+        changed.
         """
         index = self._current()
         aggregate: A | None = index.aggregates.get(prefix)

@@ -2,15 +2,17 @@
 
 Members ask each other for their clocks, in `Position` messages that are piggybacked on probes and
 acks. If the clocks differ by more than a second, all members follow the median; of two clocks, they
-follow the one that has run evenly for longer. A clock that has done so for ten minutes is *sure*, and
-outweighs those that have not. A clock that a majority contradicts does not count as running evenly.
+follow the one that has run evenly for longer. A clock that has done so for ten minutes is *sure*,
+and outweighs those that have not. A clock that a majority contradicts does not count as running
+evenly.
 
 The wall clock can be set at any time, but the uptime cannot, so comparing them reveals a step. The
 member then follows its wall clock, asks the others again, and follows them from the first response.
 
-The time that a member follows only hides expired entries. Dropping one cannot be undone, so it needs
-more: `certain` discounts recent steps, and `confirmed` is the time that the clocks of a majority of
-the expected members have reached. If most clocks are right, one of those clocks is right.
+The time that a member follows only hides expired entries. Dropping one cannot be undone, so it
+needs more: `certain` discounts recent steps, and `confirmed` is the time that the clocks of a
+majority of the expected members have reached. If most clocks are right, one of those clocks is
+right.
 
 Nothing here reads a clock by itself: the driver hands in both.
 """
@@ -93,8 +95,8 @@ class CommonClock:
     ) -> None:
         """`uptime` is a clock that nobody sets, and that goes on while the machine sleeps; without
         one, a wall clock that is set is noticed only by the answers of others. `next_event` gives
-        the number of the next event of this replica. `expected` gives the number of expected members,
-        or None while that is unknown.
+        the number of the next event of this replica. `expected` gives the number of expected
+        members, or None while that is unknown.
         """
         self._expected = expected
         self._wall = wall
@@ -206,7 +208,7 @@ class CommonClock:
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether a majority of the expected members agree with the time, or all have been asked."""
+        """Whether most of the expected members agree with the time, or all have been asked."""
         expected = self._expected()
         if expected is None:
             return False
@@ -215,7 +217,7 @@ class CommonClock:
         return self._agreed or 2 * agreeing > expected or len(clocks) >= expected
 
     def _confirm(self) -> None:
-        """Update the time that the clocks of a majority have reached, if enough clocks are known."""
+        """Update the time that a majority of the clocks have reached, if enough are known."""
         expected = self._expected()
         if expected is None:
             return

@@ -143,7 +143,8 @@ def public_key(more: bytes) -> bytes:
 
 
 UNSENT = b"u"
-"""What follows the public key in the claim of a member that leaves before all others have its data."""
+"""What follows the public key in the claim of a member that leaves before all others have its
+data."""
 
 
 def has_unsent(more: bytes) -> bool:

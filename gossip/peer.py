@@ -26,7 +26,6 @@ from .common_clock import CommonClock
 from .coordinates import Coordinate, Vivaldi
 from .coordination.counts import Counts
 from .coordination.elections import Elections
-from .coordination.internal_maps import InternalMaps
 from .coordination.invalidations import Invalidations
 from .coordination.ownership import Ownership
 from .coordination.presence import Presences
@@ -36,7 +35,7 @@ from .coordination.shares import Shares
 from .copies import Copies
 from .data.absences import Absences
 from .data.endings import Endings
-from .data.lanes import LANE_TIMEOUT, Lanes
+from .data.lanes import Lanes
 from .data.replication import Replication
 from .data.rights import PAUSE, Rights
 from .data.succession import Succession
@@ -56,6 +55,7 @@ from .effects import (
     transmit,
 )
 from .identity import Identity, member_id
+from .internal_maps import InternalMaps
 from .leave import Leave
 from .listener import Listener, Machine, Work
 from .member import (
@@ -134,9 +134,6 @@ NAME_HOLDS = SECOND
 
 HANDOVER_MIN = 3 * SECOND // 2
 """The least time for which a member that leaves hands its shards over."""
-
-FIRST_RESPONSE_TIMEOUT = SECOND // 20
-"""How long a starting program waits for a sign of a cluster that may have a counter lane for it."""
 
 FORMER_MAX = 64
 """The most former names of this member under which others are told of the present one."""
@@ -738,14 +735,14 @@ class Peer(NamedValues, Messaging):
             self._absences.record_handoff()
         return needs_record
 
-    def awaits_lane(self, waited: int) -> bool:
-        """Return whether a program that has waited `waited` ns since the start should wait longer
-        before it increments counters. An earlier increment is exact, but costs a part.
+    @property
+    def awaits_lane(self) -> bool:
+        """Whether this member may soon inherit a counter lane that it knows of.
+
+        An increment before that is exact, but adds a part to its counter.
         """
-        if self.phase != "running" or self._shared.readiness.ready:
-            return False
-        is_likely = self._lanes.are_in_use or bool(self._membership.others())
-        return waited < (LANE_TIMEOUT if is_likely else FIRST_RESPONSE_TIMEOUT)
+        is_starting = self.phase == "running" and not self._shared.readiness.ready
+        return is_starting and self._lanes.are_in_use
 
     def awaited(self) -> list[str]:
         """Return the names of the absent members for which tombstones are kept."""
@@ -1065,7 +1062,9 @@ class Peer(NamedValues, Messaging):
             if store.unsent:
                 self._replication.gather(now)
             self._endings.plan(now)
-        records = self._persistence.take(store) if self._persistence.pending or store.is_unsaved else ()
+        records = (
+            self._persistence.take(store) if self._persistence.pending or store.is_unsaved else ()
+        )
         if records or self._unsaved:
             # Without new records, the callbacks still wait: earlier records may be in flight.
             self._outbox.effects.append(Persist(records, tells=bool(self._unsaved)))

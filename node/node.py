@@ -31,6 +31,7 @@ from coterie.crdt.door import changes
 from coterie.crdt.erasure import keys_of, mark, remove_counter_tombstones
 from coterie.crdt.expiry import TTL_MAX
 from coterie.crdt.store import DROPPED
+from coterie.gossip.data.lanes import LANE_TIMEOUT
 from coterie.gossip.effects import Readiness, Trouble
 from coterie.gossip.members.reconnect import CommonPorts
 from coterie.gossip.members.roaming import AddressFrom
@@ -152,6 +153,8 @@ class Node(NamedValues):
         self._handed_over: trio.Event | None = None
         """The last one that did not end with an exception."""
         # Weak: a reader that its user dropped, by a break or otherwise, gets nothing any more.
+        self._held_back: list[object] | None = None
+        """The effects for users that wait until the start has returned."""
         self._readers: WeakSet[EventReader[gossip.MemberEvent]] = WeakSet()
         self._watchers = Watchers()
         """And the backups that are being made: they are told what changes."""
@@ -257,10 +260,25 @@ class Node(NamedValues):
             with trio.move_on_after(MET_WITHIN):
                 while not peer.joined:
                     await self._driver.news(MET_WITHIN)
-        # An increment before this process has inherited a lane would add a part to its counter.
-        started = clock()
-        while peer.awaits_lane(clock() - started):
-            await self._driver.news(LANE_POLL)
+        if peer.awaits_lane:
+            await self._wait_for_lane(peer)
+
+    async def _wait_for_lane(self, peer: gossip.Peer) -> None:
+        """Delay the start briefly, so that the first increments continue an existing counter lane.
+
+        The program cannot subscribe to events before the start returns, so they are held back.
+        """
+        self._held_back = []
+        with trio.move_on_after(LANE_TIMEOUT / NS):
+            while peer.awaits_lane:
+                await self._driver.news(LANE_POLL)
+        self._nursery.start_soon(self._deliver_held_back)
+
+    async def _deliver_held_back(self) -> None:
+        await trio.sleep(LANE_POLL)  # as long as the first response of another member might take
+        held_back, self._held_back = self._held_back or [], None
+        for effect in held_back:
+            self._notify(effect)
 
     def __enter__(self) -> Never:
         remedy = f"{self.START}, or a BlockingNode for a program without trio"
@@ -1143,7 +1161,9 @@ class Node(NamedValues):
 
     def _notify(self, effect: Any) -> None:
         """Hand an effect of the peer to the users that it is for."""
-        if isinstance(effect, Trouble):
+        if self._held_back is not None:
+            self._held_back.append(effect)
+        elif isinstance(effect, Trouble):
             # The processes of an application end at some time, and one of them is the last.
             is_last = effect.kind == "last holder" and self._group is not None and self._is_alone()
             text = sentence(effect, hint(effect, self.config.cluster, self._ports))

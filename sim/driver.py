@@ -102,8 +102,8 @@ class Driver:
         """Return the member name of a node. Any other string is returned unchanged."""
         return next((host.member for host in self.hosts if host.name == node), node)
 
-    def _configured_secret(self, host: Host) -> bytes:
-        """Return the secret in the settings of a host.
+    def _configured_secret(self) -> bytes:
+        """Return the secret in the settings of the nodes.
 
         When the first secret is removed, operators put a valid one into the settings of every node.
         After an expulsion the members' saved keyrings decide.
@@ -141,7 +141,7 @@ class Driver:
     def _boot(self, host: Host, join: Sequence[Address]) -> None:
         self._at = self.trace.record(self.queue.now, Kind.START, host.index)
         try:
-            peer = host.boot(self.seed, self._configured_secret(host), self.queue.now)
+            peer = host.boot(self.seed, self._configured_secret(), self.queue.now)
             peer.on_write = partial(self._wrote, host, peer)
             peer.store.refusal = lambda _: _ended(host)
             peer.quotas.expect([each.name for each in self.hosts])

@@ -27,11 +27,10 @@ from itertools import islice
 from coterie.crdt import CrdtError, Store
 from coterie.crdt.expiry import TTL_MAX
 from coterie.crdt.values import Value
+from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.shared import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import KEY_BYTES
-
-from .internal_maps import InternalMaps
 
 EVERY = 25 * MILLISECOND
 """The least time between two publications of a member. Longer saves datagrams, and lets more

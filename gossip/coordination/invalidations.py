@@ -14,8 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from coterie.crdt import Store
-
-from .internal_maps import InternalMap, InternalMaps, Writes
+from coterie.gossip.internal_maps import InternalMap, InternalMaps, Writes
 
 LIFE_MAX = 3600.0
 """The longest life of a cached value, and how long an invalidation is kept, in seconds. In a

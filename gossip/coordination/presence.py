@@ -21,11 +21,10 @@ from typing import NamedTuple
 
 from coterie.crdt import CrdtError, Store
 from coterie.crdt.values import Value, element_to_key, key_to_element, normalise
+from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import State, replica_name
 from coterie.gossip.shared import Shared
 from coterie.gossip.timing import SECOND
-
-from .internal_maps import InternalMaps
 
 GRACE = 60 * SECOND
 """How long an entry stays after no member is listed that has it. The record of a new member may

@@ -31,12 +31,11 @@ from typing import Any, NamedTuple
 from coterie.crdt import CrdtError, Store
 from coterie.crdt.values import Value, normalise, pack, unpack
 from coterie.gossip.identity import member_id
+from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, Member, State, has_disk, replica_name
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.shared import Shared
 from coterie.gossip.timing import SECOND
-
-from .internal_maps import InternalMaps
 
 MACHINE = ""
 """The id, and the name, of the record of a member's machine. No service has an empty one."""

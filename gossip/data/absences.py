@@ -1,18 +1,19 @@
 """Tracks the absent members whose data directories may hold writes that no other member has.
 
-A delete wins over an older put only as long as its tombstone exists. So no member collects tombstones
-while such a directory may return, until the horizon is reached. The member table cannot decide this:
-it forgets members, an operator can force them out, and a newcomer never hears of them.
+A delete wins over an older put only as long as its tombstone exists. So no member collects
+tombstones while such a directory may return, until the horizon is reached. The member table cannot
+decide this: it forgets members, an operator can force them out, and a newcomer never hears of them.
 
-An absence begins when a member with a directory stops running for any reason, and does not count while
-that directory runs again. It is *released* if all members have the absent member's data:
+An absence begins when a member with a directory stops running for any reason, and does not count
+while that directory runs again. It is *released* if all members have the absent member's data:
 
 * The member left, and all others had acknowledged its data.
 * The member left before all had, and says so in its claim (`has_unsent`). Its last write is then a
-  handoff record. A member that has this record, and everything that its writer had seen, lacks nothing.
+  handoff record. A member that has this record, and everything that its writer had seen, lacks
+  nothing.
 
-Each member saves the absences that it knows. A few members also publish them in an internal map, so that
-members that join later wait as well.
+Each member saves the absences that it knows. A few members also publish them in an internal map, so
+that members that join later wait as well.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from coterie.crdt import CrdtError
 from coterie.crdt.expiry import TTL_MAX
 from coterie.crdt.values import Value, pack, unpack
 from coterie.gossip.common_clock import CommonClock
-from coterie.gossip.coordination.internal_maps import InternalMaps
 from coterie.gossip.identity import directory_id
+from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import LEFT, Claim, has_disk, has_unsent
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.persistence import Persistence
@@ -80,7 +81,8 @@ class Absences:
         self._present: dict[str, Claim] = {}
         """The running members that have a directory, by name."""
         self._unread: dict[str, None] = {}
-        """The entries of the map that have changed, or whose release this member cannot trust yet."""
+        """The entries of the map that have changed, or whose release this member cannot trust
+        yet."""
         self.unpublished: dict[str, None] = {}
 
     def start(self) -> None:
@@ -217,6 +219,8 @@ class Absences:
             absence, known = self._entry(directory), self._known.get(directory)
             if absence is not None and absence.is_released:
                 if not self._map.is_caught_up(directory):
+                    if directory not in running:
+                        self._learn(directory, absence._replace(is_released=False))
                     self._shared.work.add("absences")
                     continue
                 self._learn(directory, absence)
@@ -230,7 +234,7 @@ class Absences:
             self._timers.set("prune", now + PRUNE_INTERVAL, self._prune)
 
     def publish(self) -> None:
-        """Write the absences into the map that it lacks, if this member is one of the publishers."""
+        """Write the absences that the map lacks, if this member is one of the publishers."""
         if not self._shared.readiness.ready or not self._maps.is_open:
             return
         directories, self.unpublished = self.unpublished, {}

@@ -165,8 +165,8 @@ class Endings:
     def correction(self, write: Dot) -> int:
         """Return how far to move the expiry that a write has set, in nanoseconds.
 
-        A later expiry is always safe. An earlier one destroys the entry if the new time is wrong, so
-        it waits until a majority confirms that time.
+        A later expiry is always safe. An earlier one destroys the entry if the new time is wrong,
+        so it waits until a majority confirms that time.
         """
         ahead = self._clock.correction(write[1]) if write[0] == self._store.replica else 0
         if ahead < 0 and not self._clock.is_confirmed:

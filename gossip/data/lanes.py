@@ -1,8 +1,8 @@
 """Passes counter lanes from one process to the next, so that counters do not grow with restarts.
 
-A lane is the exclusive right to write one part in every counter (`coterie.crdt.lanes`). Counters are
-exact as long as no lane has two owners, and each owner has seen all increments in its lane. These rules
-ensure that without a timeout, a failure detector or an operator:
+A lane is the exclusive right to write one part in every counter (`coterie.crdt.lanes`). Counters
+are exact as long as no lane has two owners, and each owner has seen all increments in its lane.
+These rules ensure that without a timeout, a failure detector or an operator:
 
 1. **Single writer.** A process increments only in a lane that it owns. It can always create one.
 2. **Handoff.** Only the owner transfers a lane. It writes the replica id of one process into the
@@ -10,17 +10,18 @@ ensure that without a timeout, a failure detector or an operator:
 3. **Catch-up.** The recipient waits until it has seen everything that the previous owner had seen.
 4. **Collection.** Only the owner removes a part that was reset completely.
 5. **Fresh keys.** The key of a part that was reset completely is never used again.
-6. **Parking.** An owner that stops without a successor writes a list of *acceptors* into the record:
-   the data directories of all recent members. A later process claims the lane by adding its replica
-   id. It owns the lane once every acceptor has saved the claim as the only version of the record.
-   Of two claims, each acceptor saves one first, so one acceptor that was never copied suffices.
+6. **Parking.** An owner that stops without a successor writes a list of *acceptors* into the
+   record: the data directories of all recent members. A later process claims the lane by adding its
+   replica id. It owns the lane once every acceptor has saved the claim as the only version of the
+   record. Of two claims, each acceptor saves one first, so one acceptor that was never copied
+   suffices.
 
 The records are multi-value registers in an internal map, and are never deleted. A record with
 concurrent versions has no owner.
 
-The rest is policy, and affects only space. A starting process asks the *keeper* of a lane that looks
-available: the member that inherited it, or the first acceptor of a parked lane. Only the keeper claims
-a parked lane, so claims rarely compete.
+The rest is policy, and affects only space. A starting process asks the *keeper* of a lane that
+looks available: the member that inherited it, or the first acceptor of a parked lane. Only the
+keeper claims a parked lane, so claims rarely compete.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ from coterie.crdt.context import Dot
 from coterie.crdt.lanes import LaneWriter
 from coterie.crdt.values import Value, pack
 from coterie.gossip.calls import Answer, Calls
-from coterie.gossip.coordination.internal_maps import InternalMaps
 from coterie.gossip.identity import directory_id
+from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, has_disk, replica_name
 from coterie.gossip.shared import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
@@ -54,7 +55,8 @@ REQUEST_TIMEOUT = 5 * SECOND
 """How long a keeper has to catch up, to claim a lane and to pass it on."""
 
 RETRY_INTERVAL = 10 * MILLISECOND
-"""The first pause before an acceptor is asked again. It doubles up to `Timing.reconnect_interval`."""
+"""The first pause before an acceptor is asked again. It doubles up to
+`Timing.reconnect_interval`."""
 
 MAX_COLLECTED = 500
 """The maximum number of tombstones that are removed in one step."""
@@ -66,7 +68,8 @@ class Record(NamedTuple):
     owner: str
     """The replica to which the lane was handed, or that claims it. Empty while it is parked."""
     acceptors: tuple[str, ...]
-    """The directories that must confirm a claim, beginning with the keeper. Empty after a handoff."""
+    """The directories that must confirm a claim, beginning with the keeper. Empty after a
+    handoff."""
     is_spare: bool
     """Whether the owner inherited the lane without asking for it, and so may give it away."""
 
@@ -157,7 +160,7 @@ class Lanes:
             self._work.add("lanes")
 
     def _owns(self, lane: str) -> bool | None:
-        """Return whether this process owns a recorded lane, or None if it will after catching up."""
+        """Return whether this process owns a recorded lane, or None while it catches up."""
         record = self._records.get(lane)
         if record is None or record.owner != self._store.replica:
             self._claims.pop(lane, None)
@@ -399,7 +402,9 @@ class Lanes:
         else:
             self._calls.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT, now, respond)
 
-    def _on_confirm(self, _caller: Claim, body: bytes, _until: int, answer: Answer, now: int) -> None:
+    def _on_confirm(
+        self, _caller: Claim, body: bytes, _until: int, answer: Answer, now: int
+    ) -> None:
         """Confirm a claim once it is saved here as the only version of its record."""
         me, lane = self._membership.me, body.partition(b"\0")[0].decode(errors="replace")
         versions = self._map.versions(lane) if len(body) < 256 and has_disk(me.more) else []

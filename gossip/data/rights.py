@@ -1,10 +1,11 @@
 """Returns the rights of bounded counters to the cluster when the process that has them exits.
 
 Each start of a node is a new replica, and only a replica with rights can decrement. So every exited
-replica needs exactly one *heir*, which takes its rights, including any that are transferred to it later:
+replica needs exactly one *heir*, which takes its rights, including any that are transferred to it
+later:
 
-* A member that leaves transfers its rights to its successor, and names the successor as its heir in an
-  internal map.
+* A member that leaves transfers its rights to its successor, and names the successor as its heir in
+  an internal map.
 * If it has no successor, because it crashed or was alone, its heir is the next process that starts
   from its data directory.
 * The heir of a member that an operator forces to leave is the member at which the operator does so.
@@ -23,7 +24,7 @@ from itertools import islice
 
 from coterie.crdt import BoundedCounter, CrdtError, Store
 from coterie.crdt.expiry import TTL_MAX
-from coterie.gossip.coordination.internal_maps import InternalMaps
+from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, State, replica_name
 from coterie.gossip.shared import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND

@@ -4,10 +4,10 @@ An event is *stable* when each member that counts has seen it, and this member h
 others wrote before they had seen it. Contexts tell both: a member's context has the events of its
 own from before that moment, so it is enough that ours covers it.
 
-The running members count. So do absent members that may return with writes: those that are expected,
-and those whose data directory may hold unsent writes (`absences.py`). When a member is away for longer
-than the horizon (`Timing`), or the log gets too long, it stops counting. If it returns after that, it
-catches up by range sync (`comparisons.py`).
+The running members count. So do absent members that may return with writes: those that are
+expected, and those whose data directory may hold unsent writes (`absences.py`). When a member is
+away for longer than the horizon (`Timing`), or the log gets too long, it stops counting. If it
+returns after that, it catches up by range sync (`comparisons.py`).
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 from .absences import Absences
 
 ENDED_FOR = 600 * SECOND
-"""How long a failed member without a data directory counts although its process seems to have exited.
-A firewall that rejects datagrams looks the same, and the member behind it may still run."""
+"""How long a failed member without a data directory counts although its process seems to have
+exited. A firewall that rejects datagrams looks the same, and the member behind it may still run."""
 
 CUT_EVERY = 100 * MILLISECOND
 """The least time between two cuts. Events that pile up for longer are spread over more memory,

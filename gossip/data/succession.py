@@ -1,8 +1,8 @@
 """Finds the member that inherits the counter lanes and the rights of a leaving member.
 
-The leaving member asks before it passes anything on. A member that is leaving itself refuses, so two
-members never leave everything to each other. A member that accepts does not leave until the inheritance
-has arrived. All of this saves space and keeps rights usable; no count depends on it.
+The leaving member asks before it passes anything on. A member that is leaving itself refuses, so
+two members never leave everything to each other. A member that accepts does not leave until the
+inheritance has arrived. All of this saves space and keeps rights usable; no count depends on it.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ from operator import or_
 from typing import NamedTuple
 
 from coterie.crdt.values import Value
-from coterie.gossip.coordination.internal_maps import InternalMaps
 from coterie.gossip.coordination.ownership import Candidates, candidates
+from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, State, has_disk, public_key
 from coterie.gossip.shared import Shared
 

@@ -22,8 +22,8 @@ import trio
 
 from coterie.crdt.door import changes
 from coterie.gossip import Peer
-from coterie.gossip.coordination.internal_maps import NONE, Writes
 from coterie.gossip.coordination.invalidations import LIFE_MAX, Invalidations
+from coterie.gossip.internal_maps import NONE, Writes
 from coterie.node.coordination.parts import OfNode, Part
 from coterie.node.coordination.presence import check_topic
 from coterie.node.door import in_forks, reads, uninterrupted

@@ -30,6 +30,7 @@ from coterie.sim.invariants.exemptions import Exemptions
 from coterie.sim.invariants.keys import KeysChecker
 from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
 from coterie.sim.invariants.news import NewsChecker
+from coterie.sim.invariants.oracle import Cell, Oracle
 from coterie.sim.invariants.promises import (
     INVARIANTS,
     Broken,
@@ -44,7 +45,6 @@ from coterie.sim.invariants.sharding import ShardingChecker
 from coterie.sim.invariants.state import examined
 from coterie.sim.invariants.verdicts import DeparturesChecker, VerdictsChecker
 from coterie.sim.machine.host import Host
-from coterie.sim.oracle.checker import Cell, Oracle
 from coterie.sim.value_paths import Place
 
 __all__ = [

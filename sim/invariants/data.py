@@ -28,12 +28,12 @@ from coterie.crdt.values import DELETED, ENDING
 from coterie.gossip import Peer
 from coterie.sim.invariants.exemptions import DURABLE_AFTER, Exemptions, Origin
 from coterie.sim.invariants.lanes import LanesChecker
+from coterie.sim.invariants.oracle import Oracle
 from coterie.sim.invariants.promises import Report
 from coterie.sim.invariants.sealing import SealingChecker
 from coterie.sim.machine.clocks import EPOCH
 from coterie.sim.machine.event_queue import SECOND
 from coterie.sim.machine.host import Host
-from coterie.sim.oracle.checker import Oracle
 from coterie.sim.value_paths import Place, same
 
 DENSE = 64
@@ -168,13 +168,14 @@ class DataChecker:
             self._sealing.mark(parse_key(key)[0])
             if write is not None:
                 self._sealing.mark(write[3])
-                self._lanes.wrote(store, key, origin)
+            self._lanes.wrote(store, key, write, origin)
 
     # Comparing a store with the model.
 
     def stepped(self, host: Host, peer: Peer, now: int) -> None:
         """Check the keys that changed in the last step of a process."""
         replica, store = self._replicas[host.index], peer.store
+        self._lanes.stepped(host, peer, now)
         dropped = [key for key in replica.hidden if key not in store.entries]
         replica.touched.update(dict.fromkeys(dropped))
         replica.hidden = dict(store.ends.hidden)

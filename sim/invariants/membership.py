@@ -125,13 +125,16 @@ class MembersChecker:
         """
         self._report.checked("met")
         known, reconnect = peer._membership.get, peer._reconnect
+        self._met |= {
+            each.member for each in self._hosts if each.name in self._met
+        }  # renamed since
         if waited < SILENT_AFTER and not any(known(name) for name in self._met - {host.member}):
             heard = peer._membership.addresses() | reconnect._answers.keys()
             for address, name in reconnect._joins.items():
                 if address not in heard and known(name) is None:
                     detail = f"{waited / SECOND:.3f} s after its start, without {address}"
                     self._report("met", host.name, now, detail)
-        self._met.add(host.member)
+        self._met |= {host.name, host.member}
 
     def _stood_still(self, observer: Observer) -> None:
         """A process was paused or slow: its time to detect crashes starts again."""

@@ -100,17 +100,16 @@ class NewsChecker:
         told.clock = clock
         if told.name != peer.name:
             told.name = peer.name
-            self._names.setdefault(member_id(peer._membership.me.key), set()).add(peer.name)
+            self._names.setdefault(member_id(peer._membership.me.key).hex(), set()).add(peer.name)
 
     def told(self, host: Host, peer: Peer, event: MemberEvent, now: int) -> None:
         """A process reported a membership event to its user."""
         member, claim = event.member, peer._membership.get(event.member.name)
         told = self._told[host.index]
-        if isinstance(event, MemberLeft) and (claim is None or claim.state.running):
-            # A member that takes another name frees the old one immediately.
-            if self._names.get(member.id, set()) - {member.name}:
-                told.last.pop(member.name, None)
-                return
+        is_freed = isinstance(event, MemberLeft) and (claim is None or claim.state.running)
+        if is_freed and self._names.get(member.id, set()) - {member.name}:
+            told.last.pop(member.name, None)  # a renamed member frees its old name immediately
+            return
         if isinstance(event, NameConflict) or claim is None:
             return
         last = told.last.get(member.name)

@@ -91,7 +91,7 @@ WORDS: Mapping[str, str] = {
     "kept": "a write that was seen lives until a change that had seen it replaces it",
     "gone": "a write that was replaced or removed does not come back",
     "exact": "a counter is the sum of the changes that the member has seen since its last reset",
-    "one-writer": "a process increments in a counter lane only after all earlier increments there",
+    "one-writer": "a counter lane has one owner, which has seen all earlier increments in it",
     "winner": "a map key or register has the latest value that was not deleted and has not expired",
     "elements": "a set, flag or multi-value register has exactly the writes that no removal saw",
     "rights": "when all members are back, the rights of a bounded counter add up to its value",

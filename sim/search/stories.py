@@ -17,6 +17,9 @@ from coterie.sim.plans.plan import Step
 BOOTS_MAX = 40
 """The maximum number of restarts in one story."""
 
+NARROW_MTU = 576
+"""The MTU of a link that passes membership messages, but no large writes."""
+
 CONTESTED = ("contested-0", "contested-1", "contested-2")
 """The map keys that stories change."""
 
@@ -55,13 +58,15 @@ class Story:
             OPERATIONS[self.subject](self, self.random.choice(nodes))
             self.wait(0.001, 0.05)
 
-    def supply(self, node: str) -> None:
+    def supply(self, node: str, padding: int = 0) -> None:
         """Add operations that give the other nodes something to delete, reset or inherit."""
         if self.subject == "map":
             for key in CONTESTED:
-                self.do("put", node=node, name="settings", key=key, value=self.random.randrange(10**6))
+                value = f"{self.random.randrange(10**6):{padding}}"
+                self.do("put", node=node, name="settings", key=key, value=value)
         elif self.subject == "rights":
             self.do("increment", node=node, name="tickets", type="bounded", amount=10)
+            self.do("transfer", node=node, name="tickets", amount=3, to=self.shuffled(node)[0])
         else:
             self.do("increment", node=node, name="visitors", amount=self.random.randint(1, 999))
 
@@ -139,14 +144,17 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     story.burst([absent])
     story.supply(absent)
     story.wait(0.3, 1.5)
-    is_cut_off = story.maybe(0.8)
+    is_cut_off = story.maybe(0.65)
+    is_narrow = not is_cut_off and story.maybe(0.7)  # its goodbye gets through, but not its data
     if is_cut_off:
         story.isolate(absent)
+    for other in others if is_narrow else ():
+        story.do("link", a=absent, b=other, mtu=NARROW_MTU)
     story.burst([absent], 2)
-    story.supply(absent)
+    story.supply(absent, padding=NARROW_MTU * is_narrow)
     if not is_cut_off or story.maybe(0.75):
         story.wait(0.001, 0.5)
-        story.stop(absent, graceful=0.4)
+        story.stop(absent, graceful=0.9 if is_narrow else 0.4)
         if story.maybe(0.4):  # a second member stops before it notices
             story.supply(others[0])
             story.wait(0.001, 0.05)
@@ -159,8 +167,12 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
         story.wait(1.0, 4.0)
         if story.maybe(0.3):
             story.do("force_leave", node=random.choice(others), who=absent)
-        if story.maybe(0.3):
-            _replace(story, random.choice(others), lose_disk=story.maybe(0.4))
+        if story.subject == "rights":  # rights may be on their way to the process that exits
+            _restart(story, random.choice(others), graceful=0.5)
+        elif story.maybe(0.3):
+            _restart(story, random.choice(others), lose_disk=story.maybe(0.4))
+    for other in others if is_narrow else ():
+        story.do("link", a=absent, b=other)
     for node in story.shuffled():
         story.do("restart", node=node)
         story.burst([node], 1)
@@ -170,8 +182,8 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     return story.steps
 
 
-def _replace(story: Story, node: str, *, lose_disk: bool = False) -> None:
-    story.stop(node, graceful=0.85)
+def _restart(story: Story, node: str, *, lose_disk: bool = False, graceful: float = 0.85) -> None:
+    story.stop(node, graceful)
     story.wait(0.15, 0.6)
     story.do("restart", node=node, **({"lose_disk": True} if lose_disk else {}))
     story.wait(0.01, 0.4)
@@ -195,8 +207,14 @@ def restarts(random: Random, names: Sequence[str]) -> list[Step]:
             story.heal()
             story.do("restart", node=bystander)
         node = random.choice(restarted)
+        is_muted = story.maybe(0.25)  # one other member misses its last increments
+        if is_muted:
+            story.do("cut", name="mute", pairs=[[node, min(story.shuffled(node))]])
         story.burst([node], 2)
-        _replace(story, node, lose_disk=story.maybe(0.03))
+        if is_muted:
+            story.wait(0.03, 0.1)
+            story.do("mend", name="mute")
+        _restart(story, node, lose_disk=story.maybe(0.03))
     story.heal()
     story.do("restart", node=bystander)
     story.burst(story.names)
@@ -275,7 +293,7 @@ def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
             if story.maybe(0.4):
                 story.isolate(node)
             elif story.maybe(0.5):
-                _replace(story, random.choice(others))
+                _restart(story, random.choice(others))
     story.do("jump", node=node, seconds=-error)
     story.heal()
     story.wait(0.1, 2.0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
 from unittest.mock import patch
 
 import pytest
@@ -12,7 +11,6 @@ from hypothesis import strategies as st
 from coterie.crdt import CrdtError, LWWMap, ORMap, ORSet, PNCounter
 from coterie.crdt.backup import Backup, Undelete, ranges, without
 from coterie.crdt.context import CausalContext
-from coterie.crdt.counter import ENDED_PARTS_MAX
 from tests.crdt.cluster import (
     Cluster,
     chances,
@@ -25,6 +23,7 @@ from tests.crdt.cluster import (
     replicas,
 )
 from tests.crdt.corruption import mutated
+from tests.crdt.test_counter_parts import TAKEN_OVER, write_parts
 
 
 def taken(store):
@@ -224,17 +223,13 @@ def test_a_counter_that_goes_on_is_not_counted_again():
 
 
 def test_a_counter_comes_back_whose_parts_were_taken_over():
-    stores = [make(f"boot {number}") for number in range(ENDED_PARTS_MAX + 2)]
-    for before, store in pairwise(stores):
-        before.open("visits", PNCounter).increment(2)
-        pull(before, store)
-    last = stores[-1]
-    visits = last.open("visits", PNCounter)
-    assert visits.take_over(lambda _: True)
-    pieces = taken(last)
+    store = filled()
+    visits = store.open("marked", PNCounter)
+    write_parts(visits, TAKEN_OVER)
+    pieces = taken(store)
     visits.reset()
-    assert undelete(pieces, last) == 1
-    assert visits.value == 2 * (ENDED_PARTS_MAX + 1)
+    assert undelete(pieces, store) == 1
+    assert visits.value == 12
 
 
 def test_a_name_that_has_another_type_now_keeps_it():

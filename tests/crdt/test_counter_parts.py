@@ -1,13 +1,13 @@
-"""Parts of ended replicas are taken over, and the value is right at any time."""
-
-from __future__ import annotations
+"""A counter with many parts is exact, and reading it does not get slower with their number."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.crdt import CausalContext, PNCounter
+from coterie.crdt import BoundedCounter, GCounter, PNCounter
 from coterie.crdt import counter as module
+from coterie.crdt.counter import FEW_PARTS
+from tests.crdt.cluster import make, pull
 
 REPLICAS = 4
 place = st.integers(0, REPLICAS - 1)
@@ -17,24 +17,32 @@ steps = st.one_of(
     st.tuples(st.just("merge"), place, place),
     st.tuples(st.just("merge"), place, place),
     st.tuples(st.just("reset"), place, place),
-    st.tuples(st.just("end"), place, place),
-    st.tuples(st.just("take over"), place, place),
-    st.tuples(st.just("take over"), place, place),
-    st.tuples(st.just("drop"), place, place),
+    st.tuples(st.just("restart"), place, place),
 )
+
+TAKEN_OVER = {
+    "old": (7, 2, 0, 0, (("new", 4, 7, 0, 2),)),
+    "new": (14, 2, 0, 0),
+}
+"""The parts that release 0.3.0 stored after `new` had added 4, taken over `old`, and added 3."""
+
+
+def write_parts(counter, parts):
+    writes = [(counter._prefix + name.encode(), part, 0) for name, part in parts.items()]
+    counter._kernel.change(writes, ())
 
 
 class Truth:
     """Counters, and which changes each of them has seen."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.counters = [PNCounter(f"r{at}.0") for at in range(REPLICAS)]
-        self.amounts: list[int] = []
-        self.seen: list[set[int]] = [set() for _ in range(REPLICAS)]
-        self.resets: list[set[frozenset[int]]] = [set() for _ in range(REPLICAS)]
+        self.amounts = []
+        self.seen = [set() for _ in range(REPLICAS)]
+        self.reset = [set() for _ in range(REPLICAS)]
         self.boots = [0] * REPLICAS
 
-    def play(self, what: str, at: int, number: int) -> None:
+    def play(self, what, at, number):
         counter = self.counters[at]
         if what == "add":
             (counter.increment if number >= 0 else counter.decrement)(abs(number))
@@ -44,62 +52,66 @@ class Truth:
             self.merge(at, number)
         elif what == "reset":
             counter.reset()
-            self.resets[at].add(frozenset(self.seen[at]))
-        elif what == "end":  # another boot goes on with the data
+            self.reset[at] |= self.seen[at]
+        else:
             self.boots[at] += 1
             self.counters[at] = counter.fork(f"r{at}.{self.boots[at]}")
-        elif what == "take over":
-            counter.take_over(self.has_ended)
-        else:
-            contexts = [each.context for each in self.counters]
-            if all(counter.context.covers(context) for context in contexts):
-                stable = counter.context
-                for context in contexts:
-                    stable = stable.common(context)
-                counter.drop_taken(stable)
         assert self.counters[at].value == self.expected(at), (what, at, number)
 
-    def has_ended(self, replica: str) -> bool:
-        at, boot = replica.strip("r+").split(".")
-        return int(boot) < self.boots[int(at)]
-
-    def merge(self, at: int, other: int) -> None:
+    def merge(self, at, other):
         self.counters[at].merge(self.counters[other])
         self.seen[at] |= self.seen[other]
-        self.resets[at] |= self.resets[other]
+        self.reset[at] |= self.reset[other]
 
-    def expected(self, at: int) -> int:
-        gone = frozenset[int]().union(*self.resets[at])
-        return sum(self.amounts[change] for change in self.seen[at] - gone)
-
-
-@pytest.fixture(autouse=True)
-def at_once(monkeypatch):
-    monkeypatch.setattr(module, "ENDED_PARTS_MAX", 0)
+    def expected(self, at):
+        return sum(self.amounts[change] for change in self.seen[at] - self.reset[at])
 
 
-@settings(max_examples=8 * settings().max_examples)
-@given(st.lists(steps, min_size=10, max_size=60))
-def test_every_change_counts_once(history: list[tuple[str, int, int]]) -> None:
-    truth = Truth()
-    for step in history:
-        truth.play(*step)
-    for _ in range(2):
-        for at in range(REPLICAS):
-            truth.merge(0, at)
-            truth.merge(at, 0)
-    assert {counter.value for counter in truth.counters} == {truth.expected(0)}
+@pytest.mark.parametrize("few_parts", [0, FEW_PARTS], ids=["cached", "added up"])
+@given(history=st.lists(steps, min_size=10, max_size=60))
+def test_every_change_counts_once(few_parts, history):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(module, "FEW_PARTS", few_parts)
+        truth = Truth()
+        for step in history:
+            truth.play(*step)
+        for _ in range(2):
+            for at in range(REPLICAS):
+                truth.merge(0, at)
+                truth.merge(at, 0)
+        assert {counter.value for counter in truth.counters} == {truth.expected(0)}
 
 
-def test_hundreds_of_boots_leave_a_few_parts(monkeypatch):
-    monkeypatch.setattr(module, "ENDED_PARTS_MAX", 16)
-    counter = PNCounter("boot-0")
-    for boot in range(1, 700):
-        counter.increment(2)
-        counter = counter.fork(f"boot-{boot}")
-        counter.take_over(lambda name, now=f"boot-{boot}": name != now)
-        counter.drop_taken(counter.context)
-    assert counter.value == 2 * 699
-    assert len(list(counter._keys())) <= 18
-    assert counter.residue == 0
-    assert isinstance(counter.context, CausalContext)
+@pytest.mark.parametrize("others", [0, 3 * FEW_PARTS])
+def test_parts_that_release_0_3_took_over_count_once(others):
+    store = make("reader")
+    counter = store.open("visits", PNCounter)
+    write_parts(counter, {f"other {at}": (1, 0, 0, 0) for at in range(others)} | TAKEN_OVER)
+    assert counter.value == others + 12
+    write_parts(counter, {"new": (14, 2, 14, 2)})  # a reset that had not seen the mark
+    assert counter.value == others + 5
+    counter.reset()
+    counter.increment(2)
+    assert counter.value == 2
+
+
+@pytest.mark.parametrize("kind", [GCounter, PNCounter, BoundedCounter])
+def test_a_read_after_a_merge_looks_only_at_the_parts_that_changed(kind, monkeypatch):
+    reader = make("reader")
+    for boot in range(100):
+        writer = make(f"boot {boot}")
+        writer.open("visits", kind).increment(2)
+        pull(writer, reader)
+    counter = reader.open("visits", kind)
+    assert counter.value == 200
+    writer.open("visits", kind).increment(5)
+    pull(writer, reader)
+    looked_at, honest = [], kind._terms
+
+    def terms(name, entry):
+        looked_at.append(name)
+        return honest(name, entry)
+
+    monkeypatch.setattr(kind, "_terms", staticmethod(terms))
+    assert counter.value == 205
+    assert set(looked_at) == {b"boot 99"}

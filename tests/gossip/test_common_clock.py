@@ -87,8 +87,18 @@ def test_a_clock_that_is_sure_outweighs_those_that_are_not():
     time = Time()
     time.member("a")
     time.passes(EVEN_FOR / SECOND)
+    for name, ahead in zip("bcd", (7200, 3600, 3600), strict=True):
+        time.member(name, ahead)
+    time.ask()
+    assert time.shown() == [0] * 4
+
+
+def test_a_majority_that_agrees_outvotes_a_sure_clock():
+    time = Time()
+    time.member("a", 7200)
+    time.passes(EVEN_FOR / SECOND)
     for name in "bcd":
-        time.member(name, 7200)
+        time.member(name)
     time.ask()
     assert time.shown() == [0] * 4
 

@@ -110,8 +110,8 @@ def digest_forgets_removals(patch: Any) -> None:
     honest = Store.digest
 
     def digest(self: Store) -> str:
-        for key in [key for key in self._unhashed if key not in self.entries]:
-            del self._unhashed[key]
+        for key in [key for key in self.hashes.changed if key not in self.entries]:
+            del self.hashes.changed[key]
         return honest(self)
 
     patch.setattr(Store, "digest", digest)

@@ -101,8 +101,8 @@ def one_boot_of_nonces(patch: Any) -> None:
     """Every boot starts with the same nonce."""
     honest = Channel.__init__
 
-    def init(self: Channel, secret: bytes, entropy: Any) -> None:
-        honest(self, secret, Random(secret).randbytes)
+    def init(self: Channel, secret: bytes, entropy: Any, *others: Any) -> None:
+        honest(self, secret, Random(secret).randbytes, *others)
 
     patch.setattr(Channel, "__init__", init)
 

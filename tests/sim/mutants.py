@@ -18,6 +18,7 @@ import pytest
 from coterie.sim.canaries import protocol_defects
 from coterie.sim.plans.runner import play
 from coterie.sim.search.swarm import draw
+from tests.sim import broken_collection as collection
 from tests.sim import broken_coordination as coordination
 from tests.sim import broken_data as data
 from tests.sim import broken_gossip as gossip
@@ -26,8 +27,11 @@ from tests.sim import broken_services as services
 from tests.sim import broken_sharding as sharding
 from tests.sim import broken_speech as speech
 
-SEEDS = 300
+SEEDS = 500
 """Limit on the seeds until a mutant is caught."""
+
+OUTDATED = AttributeError, NameError, TypeError
+"""The errors of a mutant that no longer fits the code. Such a mutant does not count as caught."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +52,8 @@ class Mutant:
                 violations = play(draw(seed)).violations
                 if violations:
                     found = violations[0]
+                    if isinstance(found.__cause__, OUTDATED):
+                        raise found.__cause__
                     return Caught(found.invariant, seed, found.time, perf_counter() - began)
         return None
 
@@ -129,6 +135,21 @@ MUTANTS = tuple(
         data.batches_are_passed_on_in_parts,
         data.comparisons_show_parts_of_batches,
         data.a_key_is_not_put_back,
+        collection.lanes_belong_to_names,
+        collection.keeps_a_lane_after_its_handoff,
+        collection.takes_a_lane_without_catching_up,
+        collection.collects_the_parts_of_other_lanes,
+        collection.reuses_the_key_of_a_reset_part,
+        collection.omits_acceptors_that_left,
+        collection.claims_without_all_acceptors,
+        collection.confirms_a_claim_before_saving_it,
+        collection.confirms_competing_claims,
+        collection.waits_for_no_absent_directory,
+        collection.any_leave_counts_as_a_handoff,
+        collection.expires_by_its_own_clock,
+        collection.remembers_its_start_by_the_wall_clock,
+        collection.a_successor_is_no_heir,
+        collection.forgets_its_earlier_replicas_at_once,
         coordination.entries_belong_to_names,
         coordination.entries_of_the_dead_stay,
         coordination.nobody_is_asked,

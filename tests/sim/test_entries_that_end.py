@@ -6,8 +6,8 @@ import pytest
 
 from coterie.crdt import LWWMap, LWWRegister, ORSet
 from coterie.gossip.common_clock import CommonClock
-from coterie.gossip.coordination.internal_maps import InternalMap
 from coterie.gossip.data.endings import KEEP
+from coterie.gossip.internal_maps import InternalMap
 from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
 from coterie.sim.plans.runner import play
@@ -52,7 +52,7 @@ def test_nothing_with_time_left_is_gone_when_all_clocks_are_set_for_a_moment(mon
             sim[name].jump(by)
         sim.run(KEEP / SECOND + 5)
     assert sessions(sim) == [{"k": 1} if honest else {}] * 2
-    assert {each.invariant for each in sim.violations()} == (set() if honest else {"kept"})
+    assert not sim.violations()  # when most clocks are wrong, the guarantees allow the loss
 
 
 def test_a_machine_that_slept_drops_nothing_before_its_clock_is_sure():
@@ -106,7 +106,7 @@ def some_end(patch):
         honest = getattr(kind, method)
 
         def write(self, *given, honest=honest, **named):
-            if isinstance(self, InternalMap):  # the protocol knows when its own entries end
+            if isinstance(self, InternalMap) or len(given) > 2:  # the caller has chosen an expiry
                 return honest(self, *given, **named)
             random = Random(f"{self.replica} {self._kernel.context.last(self.replica)}")
             ttl = random.choice([None] * 6 + [0.05, 0.4, 3, 12, 60, 300])

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import inspect
+import re
+
 import pytest
 
 from coterie.sim.plans.runner import play
 from coterie.sim.search.swarm import draw
 from tests.marks import few
 from tests.sim.mutants import MUTANTS, Mutant
+from tests.sim.test_mutants_in_unit_tests import NOTICED, ROOT
 
 QUICK = {
     "no_refutation": 0,
@@ -50,3 +54,39 @@ def test_there_are_mutants_enough_and_each_is_named_once() -> None:
 def test_a_mutant_that_survives_is_told_from_one_that_is_caught() -> None:
     assert play(draw(219)).violations == ()
     assert Mutant(lambda patch: None).caught(seeds=1, first=219) is None
+
+
+class CheckedPatch(pytest.MonkeyPatch):
+    """Also checks that a replacement accepts the arguments of the function that it replaces."""
+
+    def setattr(self, *arguments):
+        if len(arguments) == 2:  # a dotted path, and the value
+            return super().setattr(*arguments)
+        target, name, value = arguments
+        honest = inspect.getattr_static(target, name)
+        if inspect.isfunction(honest) and inspect.isfunction(value):
+            parameters = inspect.signature(honest).parameters.values()
+            positional = [each for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
+            required = [each for each in positional if each.default is each.empty]
+            inspect.signature(value).bind_partial(*required)
+        return super().setattr(target, name, value)
+
+
+def test_every_mutant_still_applies() -> None:
+    for breaks in (*(mutant.breaks for mutant in MUTANTS), *NOTICED):
+        with CheckedPatch.context() as patch:
+            breaks(patch)
+            assert patch._setattr or patch._setitem, f"{breaks.__name__} changes nothing"
+
+
+def test_mutants_use_only_private_names_that_exist() -> None:
+    def private(paths, before):
+        text = "".join(path.read_text("utf-8") for path in paths)
+        return set(re.findall(rf"{before}(_[a-z]\w+)", text))
+
+    source = [
+        path for package in ("crdt", "gossip", "node") for path in (ROOT / package).rglob("*.py")
+    ]
+    mutants = [*ROOT.glob("tests/*/broken_*.py"), ROOT / "sim/canaries/protocol_defects.py"]
+    assert len(mutants) > 10
+    assert private(mutants, r"\.") - private(source, r"\b") == set()

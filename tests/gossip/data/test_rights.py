@@ -63,14 +63,14 @@ def test_one_of_several_that_make_a_member_leave_at_once_has_its_rights():
     assert sorted(rights(sim).values()) == [0, 7]
 
 
-def test_a_member_that_leaves_takes_no_more_rights():
+def test_a_member_that_leaves_passes_on_what_it_has_just_inherited():
     sim = stocked()
     sim["n0"].crash()
     sim.run(20.0)
     assert sim["n1"]._peer().force_leave("n0", sim._world.queue.now)
     sim["n1"].leave()
     sim.run(5.0)
-    assert rights(sim) == {"n2": 0}
+    assert rights(sim) == {"n2": 7}
 
 
 def test_rights_are_transferred_to_members_by_name():

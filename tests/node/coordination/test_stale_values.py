@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from coterie.gossip.coordination import invalidations
-from coterie.gossip.coordination.internal_maps import NONE
 from coterie.gossip.coordination.invalidations import Invalidations
+from coterie.gossip.internal_maps import NONE
 from coterie.node.coordination.cache import CachedValues, name_of
 from coterie.sim import Faults, Simulation
 from tests.marks import few

@@ -57,7 +57,7 @@ def test_a_file_says_everything_but_the_seed(
         (("timeout = 0.2", "timeout = 2"), "timing: probe_timeout must be shorter than"),
         (("at = 3", "at = -3"), "step 1 (at -3, crash): at is a number of seconds from 0, not -3"),
         (("at = 3, ", ""), "step 1 says when (at) and what (do), and this does not"),
-        (('"crash"', '"burn"'), "step 1 (at 3, burn): there is no such action; there are crash, "),
+        (('"crash"', '"burn"'), "step 1 (at 3, burn): there is no such action; there are conf"),
         (('"n2"', '"n3"'), "step 1 (at 3, crash): crash: node: there is no node 'n3'"),
         (("element =", "elements ="), "step 2 (at 1, add): add: unknown argument 'elements'"),
         (('element = "milk"', ""), "TOML"),

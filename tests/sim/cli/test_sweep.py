@@ -85,7 +85,7 @@ def test_all_well(play: Callable[..., list[int]], capsys: pytest.CaptureFixture[
     assert played == list(range(100))
     assert text.startswith("100 seeds, 0 failed: 1.0 virtual hours, 1,000 datagrams in ")
     assert "met: settled 100\n" in text
-    assert "never met: did crash, " in text
+    assert "never met: did configure, did crash, " in text
 
 
 def test_it_ends_at_the_first_failure_with_one_line(

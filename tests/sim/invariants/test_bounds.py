@@ -16,7 +16,8 @@ DATA = frozenset(
     "_early _vector entries extra _noted log removals unsent unsaved _hashes changed hidden "
     "_recovered pending _rest _to_prune _due _times _entries at ended _of _unsaved_batches "
     "unlogged _all _ranges taken "
-    "_removals _taken internal _followers history _log noted _planned".split()
+    "_removals _taken internal _followers history _log noted _planned "
+    "_not_before tombstones".split()
 )
 """What users wrote, and what is made of it: there is as much of that as they like."""
 

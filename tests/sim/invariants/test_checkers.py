@@ -8,6 +8,8 @@ from coterie.crdt import CausalContext
 from coterie.gossip.member import State
 from coterie.gossip.peer import Peer
 from coterie.sim import Faults, Simulation
+from coterie.sim.invariants.histories import Effect
+from coterie.sim.invariants.oracle import Cell, Change
 from coterie.sim.machine.host import Host
 from coterie.sim.value_paths import Place
 from tests.sim import broken_data, broken_gossip
@@ -127,21 +129,20 @@ def test_a_belief_that_gets_older() -> None:
 def test_a_counter_that_is_not_the_sum_of_what_users_were_told() -> None:
     sim = formed()
     host, peer = process(sim, 1)
-    sums, visitors = sim._world.watch.data.sums, Place("counter", "visitors")
-    sums.counted(host, peer, visitors, 2, 0)
+    oracle, visitors = sim._world.watch.oracle, Cell(Place("counter", "visitors"))
+
+    def acknowledge(amount):
+        event = peer.context().last(peer.store.replica)
+        change, update = Change(visitors, Effect.ADD, amount), (peer.store.replica, event, event)
+        oracle.record(host, [change], update, sim._world.queue.now, is_syncing=False)
+        sim.run(1.0)
+
+    oracle.prepare(host)
+    acknowledge(2)
     assert names(sim) == set()
     sim["n1"].counter("visitors").increment(3)
-    sums.counted(host, peer, visitors, 4, 0)
-    sim.run(1.0)
+    acknowledge(4)
     assert "exact" in names(sim)
-
-
-def test_rotten_records_end_what_can_be_said_of_data() -> None:
-    sim = formed()
-    _, peer = process(sim, 2)
-    sim._world.watch.rotten = True
-    del peer.store.entries[next(iter(peer.store.entries))]
-    assert not names(sim) & {"kept", "equal-state"}
 
 
 def test_looking_takes_nothing_from_what_is_watched(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -73,7 +73,7 @@ def test_a_reset_that_remembers_nothing_is_noticed(monkeypatch: pytest.MonkeyPat
 def test_a_change_of_nothing_is_no_event_and_not_counted() -> None:
     outcome = played(change("increment", "n0", amount=0), change("reset", "n0"))
     assert outcome.marks["increment"] == outcome.marks["reset"] == 1
-    assert not any(outcome.simulation._world.watch.data.sums._counters.values())
+    assert not outcome.simulation._world.watch.oracle.histories
 
 
 STOCK = (

@@ -57,6 +57,14 @@ GOOD: list[tuple[str, dict[str, Any]]] = [
     ("lie", {"node": "n0", "what": "retag", "about": "n1"}),
     ("move", {"node": "n0", "amount": 3, "source": "a", "target": "b"}),
     ("move", {"node": "n0", "amount": 5, "source": "a", "target": "b", "regret": True}),
+    ("update", {"node": "n0", "name": "notes", "entries": {"a": 1, "b": 2}}),
+    ("backup", {"node": "n0", "name": "nightly"}),
+    ("expire", {"node": "n0", "name": "notes", "seconds": 60.0}),
+    ("damage", {"node": "n0", "name": "notes", "key": "a"}),
+    ("erase", {"node": "n0", "name": "notes", "key": "b"}),
+    ("restore", {"node": "n0", "name": "nightly"}),
+    ("undelete", {"node": "n0", "name": "nightly"}),
+    ("invalidate", {"node": "n0", "key": "page"}),
     ("drop", {"node": "n0", "name": "ledger"}),
     ("increment", {"node": "n0", "name": "c", "amount": 3}),
     ("decrement", {"node": "n0", "name": "c", "amount": 1}),
@@ -93,9 +101,11 @@ def act(sim: Simulation, name: str, arguments: dict[str, Any]) -> bool:
 
 
 def test_every_action_happens() -> None:
-    sim = Simulation(nodes=3, seed=7)
+    sim = Simulation(nodes=3, seed=7, boot=False)
+    assert act(sim, "configure", {"node": "n0", "expects_all": True})
+    sim.boot()
     sim.run(5.0)
-    seen = {name for name, arguments in GOOD if act(sim, name, arguments)}
+    seen = {"configure", *(name for name, arguments in GOOD if act(sim, name, arguments))}
     # Nobody is missed yet, and nobody has confirmed the new secret.
     assert seen == set(ACTIONS) - {"force_leave", "remove_secret"}
     sim.run(5.0)
@@ -149,6 +159,7 @@ def test_a_change_that_cannot_be_made_is_left_out() -> None:
     assert not act(sim, "remove", {"node": "n0", "name": "s", "element": "never there"})
     assert not act(sim, "delete", {"node": "n0", "type": "ormap", "name": "o", "key": "never"})
     act(sim, "crash", {"node": "n1"})
+    sim.run(20.0)  # until n0 knows
     assert not act(sim, "transfer", {**handing, "amount": 1})
     assert not act(sim, "enable", {"node": "n1", "name": "f"})
     assert sim["n0"].bounded("stock").rights == 3
@@ -258,7 +269,7 @@ def test_what_has_no_effect_when_its_turn_comes_is_left_out() -> None:
         ("expel", {"node": "n1", "who": "n7", "secret": "s"}, "no node 'n7'"),
         ("add_secret", {"node": "n1", "secret": 7}, "is text"),
         ("lie", {"node": "n1", "what": "praise", "about": "n0"}, "no lie 'praise'"),
-        ("sharded", {"node": "n1", "verb": "list", "key": "k"}, "no verb 'list'"),
+        ("sharded", {"node": "n1", "verb": "sort", "key": "k"}, "no verb 'sort'"),
     ],
 )
 def test_what_cannot_be_meant_is_refused(name: str, arguments: dict[str, Any], words: str) -> None:

@@ -72,7 +72,7 @@ def test_it_says_what_it_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
     assert found.invariant == "live"
     assert found.time == 80
     assert "60 s after " in found.detail
-    assert "lacks 1 event of n" in found.detail
+    assert "n0 lacks 4 events of n1 in boot 1" in found.detail
 
 
 def test_members_that_hold_each_other_for_failed_are_named() -> None:

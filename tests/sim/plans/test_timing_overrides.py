@@ -25,7 +25,7 @@ def test_what_is_left_out_is_as_usual() -> None:
 def test_what_is_not_a_time_is_below_any_time() -> None:
     no_times = COUNTS | COUNTS_FROM_ZERO | FACTORS | {"coordinated"}
     for name in Timing.__slots__:
-        assert (getattr(Timing.lan(), name) < 1000) == (name in no_times)
+        assert (getattr(Timing.lan(), name) < SECOND // 1000) == (name in no_times)
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from coterie.sim.machine.faults import Faults
 from coterie.sim.machine.random_streams import stream
 from coterie.sim.plans.actions import ACTIONS, CHANGES, place
 from coterie.sim.plans.plan import Plan
+from coterie.sim.plans.thresholds import THRESHOLDS
 from coterie.sim.plans.timing_overrides import tuned
 from coterie.sim.search import fault_classes, swarm
 from coterie.sim.search.fault_classes import EPISODES, WEATHER, Scene
@@ -55,9 +56,9 @@ def test_a_seed_is_one_plan_in_every_process() -> None:
 def test_everything_is_drawn_sometimes(plans: list[Plan]) -> None:
     drawn = Counter(name for seed in SEEDS for name in classes(seed))
     assert drawn.keys() == {*WEATHER, *EPISODES}
-    assert {plan.nodes for plan in plans} == set(swarm.SIZES)
-    never = {"horizon", "horizon_events"}  # beyond it, less is promised than the runs check
-    assert {name for plan in plans for name in plan.timing} == {*Timing.__slots__} - never
+    assert {plan.nodes for plan in plans} == {*swarm.SIZES, *swarm.STORY_SIZES}
+    assert {name for plan in plans for name in plan.timing} == {*Timing.__slots__}
+    assert {name for plan in plans for name in plan.thresholds} == {*THRESHOLDS}
     assert any(not plan.timing for plan in plans)
 
 
@@ -103,6 +104,7 @@ def test_without_classes_there_is_nothing_but_users(plans: list[Plan]) -> None:
 
 
 def test_one_class_less_leaves_all_else_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(swarm, "STORY", 0.0)  # a story keeps only a sample of the classes
     seed = next(seed for seed in SEEDS if {"pause", "loss"} < classes(seed))
     whole, on = draw(seed), classes(seed)
     monkeypatch.setattr(swarm, "classes", lambda _: on - {"pause", "loss"})
@@ -121,7 +123,7 @@ def test_what_begins_ends_at_the_same_nodes(name: str) -> None:
         assert begin
         assert end or name in {"sleep", "liar", "expulsion"}  # these cannot be taken back
         of = [{a["node"] for _, a in acts if "node" in a} for acts in (begin, end)]
-        assert not end or of[0] == of[1] or name == "expulsion"
+        assert not end or of[0] == of[1] or name in {"expulsion", "damaged memory"}
         named = [{a["name"] for _, a in acts if "name" in a} for acts in (begin, end)]
         assert named[0] == named[1] or name == "rollback"
 

@@ -103,7 +103,7 @@ def test_a_batch_ends_when_the_sweep_is_stopped(monkeypatch: pytest.MonkeyPatch)
     assert seeds(batch(range(9), False, lambda: next(answers))) == [0, 1]
 
 
-@pytest.mark.parametrize(("count", "jobs", "sizes"), [(1, 2, {1}), (30, 2, {3}), (1000, 2, {25})])
+@pytest.mark.parametrize(("count", "jobs", "sizes"), [(1, 2, {1}), (30, 2, {3}), (1000, 2, {5})])
 def test_batches_are_small_enough_for_all_to_have_some(
     count: int, jobs: int, sizes: set[int]
 ) -> None:

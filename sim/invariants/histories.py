@@ -106,7 +106,10 @@ class History:
             if write.expiry is not None:
                 possible |= bit
                 for other_bit, other in self._numbered():
-                    if other.timestamps[0] <= write.timestamps[1] and not (other.seen.certain | other_bit) & bit:
+                    if (
+                        other.timestamps[0] <= write.timestamps[1]
+                        and not (other.seen.certain | other_bit) & bit
+                    ):
                         certain &= ~other_bit
         return Seen(certain, possible)
 
@@ -149,7 +152,11 @@ class History:
         beaten = []
         for write in self._select(live.possible, Effect.WRITE):
             # A wrong clock may keep an entry for too long.
-            if write.expiry is not None and 0 <= write.expiry < time.earliest and not time.has_wrong_clocks:
+            if (
+                write.expiry is not None
+                and 0 <= write.expiry < time.earliest
+                and not time.has_wrong_clocks
+            ):
                 continue
             if any(write.timestamps[1] < other.timestamps[0] for other in certain):
                 beaten.append(write)

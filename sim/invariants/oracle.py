@@ -1,4 +1,10 @@
-"""Records the operations of clients, and compares what members read with the allowed values."""
+"""A black-box oracle: computes from the operations of clients what each member may read.
+
+The oracle knows nothing about leaves, lanes, tombstones or logs. Its inputs are the operations that
+clients performed, the values that they read, and receipts. A receipt says that a member holds an
+operation; it is the acknowledgement that `sync` waits for. `histories.py` has the semantics of the
+types. This module records the operations and compares the members with them.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +17,11 @@ from typing import Any, NamedTuple
 from coterie.crdt import CausalContext, CrdtError
 from coterie.crdt.context import Span
 from coterie.sim.invariants.exemptions import Boot, Exemptions, Origin
+from coterie.sim.invariants.histories import ABSENT, Effect, History, Operation, Seen, Timeline
 from coterie.sim.invariants.promises import Report
 from coterie.sim.machine.clocks import EPOCH
 from coterie.sim.machine.event_queue import SECOND
 from coterie.sim.machine.host import Host
-from coterie.sim.oracle.histories import ABSENT, Effect, History, Operation, Seen, Timeline
 from coterie.sim.value_paths import Place, same
 
 COUNTERS = ("counter", "gcounter", "bounded")
@@ -248,7 +254,7 @@ class Oracle:
         else:
             invariant = "elements"
             found = value.value if cell.key is None else cell.key in value
-            present = found if kind == "mvregister" else [True] * found
+            present: Any = found if kind == "mvregister" else [True] * found
             required, allowed = history.concurrent_values(seen)
             is_right = _includes(present, required) and _includes(allowed, present)
             expected = "" if is_right else f"all of {required} and at most {allowed}"

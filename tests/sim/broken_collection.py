@@ -1,0 +1,147 @@
+"""Mutants of garbage collection: counter lanes, tombstones, expiry and rights. See `mutants`.
+
+The numbers refer to the rules in `coterie.gossip.data.lanes`.
+"""
+
+from coterie.crdt.lanes import LaneWriter
+from coterie.gossip.common_clock import CommonClock
+from coterie.gossip.coordination.quotas import Quotas
+from coterie.gossip.data import absences, endings
+from coterie.gossip.data.absences import Absences
+from coterie.gossip.data.lanes import YES, Lanes
+from coterie.gossip.data.rights import Rights
+from coterie.gossip.data.stability import Stability
+
+
+def wrap(patch, cls, name, then):
+    """Call `then(self)` after each call of a method."""
+    honest = getattr(cls, name)
+
+    def method(self, *args, **kwargs):
+        result = honest(self, *args, **kwargs)
+        then(self)
+        return result
+
+    patch.setattr(cls, name, method)
+
+
+def lanes_belong_to_names(patch):
+    """Rule 1: a process continues the lane of the previous process with its name."""
+
+    def name_lane(self):
+        self._created = self._writer.lane = self._membership.me.name
+
+    wrap(patch, Lanes, "__init__", name_lane)
+
+
+def keeps_a_lane_after_its_handoff(patch):
+    """Rule 2: the previous owner still uses a lane, and hands it off again."""
+    patch.setattr(Lanes, "_disown", lambda self, lane: None)
+
+
+def takes_a_lane_without_catching_up(patch):
+    """Rules 3 and 6d: a recipient uses a lane before it has seen all increments in it."""
+    honest = Lanes._owns
+    patch.setattr(Lanes, "_owns", lambda self, lane: honest(self, lane) is not False)
+
+
+def collects_the_parts_of_other_lanes(patch):
+    """Rule 4: each member removes the reset parts of all lanes, once all members have seen them."""
+
+    def collect(self, now):
+        for keys in self._writer.tombstones.values():
+            self._store.remove_tombstones(keys)
+        self._writer.tombstones.clear()
+
+    patch.setattr(Lanes, "_collect", collect)
+
+
+def reuses_the_key_of_a_reset_part(patch):
+    """Rule 5: a lane has the same key in a counter for ever."""
+    patch.setattr(LaneWriter, "new_part", lambda self: self.prefix() + b"0")
+
+
+def omits_acceptors_that_left(patch):
+    """Rule 6: only the members that still run are acceptors of a parked lane."""
+    patch.setattr(Absences, "recent_directories", lambda self: [])
+
+
+def claims_without_all_acceptors(patch):
+    """Rule 6a: a keeper claims a parked lane without a confirmation from any other acceptor."""
+
+    def claimable(self):
+        running = self._directories()
+        parked = [lane for lane, record in self._records.items() if not record.owner]
+        return sorted(lane for lane in parked if self._records[lane].acceptors[0] in running)
+
+    def ask(self, lane, acceptor, pause, now):
+        self._on_confirmation(lane, acceptor, pause, YES, now)
+
+    patch.setattr(Lanes, "_claimable", claimable)
+    patch.setattr(Lanes, "_ask_acceptor", ask)
+
+
+def confirms_a_claim_before_saving_it(patch):
+    """Rule 6b: an acceptor confirms a claim that is not on its disk yet."""
+
+    def skip_the_disk(self):
+        self._when_saved = lambda do, now: do(now)
+
+    wrap(patch, Lanes, "__init__", skip_the_disk)
+
+
+def confirms_competing_claims(patch):
+    """Rule 6c: a claim counts although its record has another version."""
+    honest = Lanes._on_record
+
+    def on_record(self, lane):
+        claimed = self._records.get(lane)
+        honest(self, lane)
+        if claimed is not None and claimed.owner == self._store.replica and claimed.acceptors:
+            self._records.setdefault(lane, claimed)
+
+    def on_confirm(self, caller, body, until, answer, now):
+        self._when_saved(lambda now: answer(YES, now), now)
+
+    patch.setattr(Lanes, "_on_record", on_record)
+    patch.setattr(Lanes, "_on_confirm", on_confirm)
+
+
+def waits_for_no_absent_directory(patch):
+    """Tombstones are kept only for the members in the member table, as in release 0.3.0."""
+    patch.setattr(Absences, "awaited", lambda self: [])
+
+
+def any_leave_counts_as_a_handoff(patch):
+    """A member that left is not awaited, even if no other member has its last writes."""
+    patch.setattr(absences, "has_unsent", lambda more: False)
+
+
+def expires_by_its_own_clock(patch):
+    """A member drops entries without the clocks of a majority, as in release 0.3.0."""
+    patch.setattr(CommonClock, "confirmed", CommonClock.certain)
+    patch.setattr(endings, "OVERDUE_GRACE", 0)
+
+
+def remembers_its_start_by_the_wall_clock(patch):
+    """A member whose clock is behind at its start promises quotas of a window a second time."""
+    honest = Quotas.__init__
+
+    def init(self, shared, store, expected, uptime=None):
+        honest(self, shared, store, expected)
+
+    patch.setattr(Quotas, "__init__", init)
+
+
+def a_successor_is_no_heir(patch):
+    """Rights that reach a member after it has left stay with it, as in release 0.3.0."""
+
+    def forget_heirs(self):
+        self._inherited &= self._adopted.keys()
+
+    wrap(patch, Rights, "_update_inherited", forget_heirs)
+
+
+def forgets_its_earlier_replicas_at_once(patch):
+    """A directory forgets its earlier replicas before the rights for them have arrived."""
+    patch.setattr(Stability, "has_heard_from_all", lambda self, now: True)
