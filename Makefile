@@ -15,10 +15,10 @@ TESTS = $(BIN)/python -m pytest -n auto --dist loadfile
 # Where it is set, each of the many processes of the tests would compile the same files again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test long soak lint types check docs sim seeds sweep bench mutants fuzz release lock clean $(VENV)
+.PHONY: help demo test long soak lint types check docs sim seeds sweep sim-coverage bench mutants fuzz release lock clean $(VENV)
 
 help:                ## this list
-	@sed -n 's/^\([a-z]*\):.*## /  make \1\t/p' Makefile | expand -t 16
+	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile | expand -t 22
 
 demo: $(VENV)        ## a real cluster of five agents on this machine: kill, partition, heal
 	@$(BIN)/coterie demo
@@ -55,6 +55,13 @@ seeds: $(VENV)       ## half a minute of random plans, as every build plays them
 
 sweep: $(VENV)       ## half an hour of random plans, or what is left of it: results in sweep.jsonl
 	@$(BIN)/coterie sim sweep --seeds 0:20000 --keep-going --resume --out sweep.jsonl
+
+# Not in requirements.lock, because nothing else needs it.
+COVERAGE := coverage==7.10.7
+
+sim-coverage: $(VENV) ## the branches of gossip and crdt that 300 random plans reach
+	@$(BIN)/python -c 'import coverage' 2>/dev/null || $(PIP) $(COVERAGE)
+	@$(BIN)/python -m tests.sim.show_coverage
 
 bench: $(VENV)       ## the figures of this machine
 	@$(BIN)/coterie bench all

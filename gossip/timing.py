@@ -137,8 +137,8 @@ class Timing:
 
     horizon: int = 24 * 3600 * SECOND
     """How long the log keeps what a failed member has not seen. One that returns later compares all
-    data, and counts again what it had counted before a reset that it missed. Longer costs
-    memory while members are away (ours).
+    data, and its unsent puts can bring back keys that were deleted meanwhile. Longer costs memory
+    while members are away (ours).
     """
 
     horizon_events: int = 250_000

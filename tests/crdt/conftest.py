@@ -1,7 +1,7 @@
 """Hypothesis profiles for these tests: the same examples in every run, and none judged by time.
 
-A build has few of each law, because many laws hold each type. `make long` has ten times as many
-(`HYPOTHESIS_PROFILE=many`), and `explore` draws new ones in search of what the fixed ones miss.
+`make test` draws 12 examples of each property, because many laws apply to each type. A build draws 100
+(`HYPOTHESIS_PROFILE=ci`), and `make long` 120 (`many`). `explore` draws new examples in each run.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ PROFILE = os.environ.get("HYPOTHESIS_PROFILE", "fixed")
 
 _SLOW_IS_FINE = [HealthCheck.too_slow, HealthCheck.data_too_large]
 
-for _name, _examples in (("fixed", 12), ("many", 120)):
+for _name, _examples in (("fixed", 12), ("ci", 100), ("many", 120)):
     settings.register_profile(
         _name,
         max_examples=_examples,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import CrdtError, LWWMap, ORMap, ORSet, PNCounter
@@ -23,6 +23,7 @@ from tests.crdt.cluster import (
     replicas,
 )
 from tests.crdt.corruption import mutated
+from tests.crdt.examples import at_least
 from tests.crdt.test_counter_parts import TAKEN_OVER, write_parts
 
 
@@ -105,7 +106,7 @@ STEPS = st.one_of(
 
 @patch("coterie.crdt.backup.TAKEN_AT_ONCE", 1)
 @patch("coterie.crdt.backup.PIECE_KEYS", 1)
-@settings(max_examples=4 * settings().max_examples)
+@at_least(48)
 @given(st.lists(STEPS, min_size=30, max_size=120))
 def test_a_restored_backup_changes_nothing_that_is_known(history):
     cluster = WithBackups().play(history)
@@ -132,7 +133,7 @@ def left_out(pieces):
 
 @patch("coterie.crdt.backup.TAKEN_AT_ONCE", 1)
 @patch("coterie.crdt.backup.PIECE_KEYS", 1)
-@settings(max_examples=8 * settings().max_examples)
+@at_least(96)
 @given(st.lists(STEPS, min_size=30, max_size=120))
 def test_what_is_left_out_of_a_backup_lives_on_where_it_is(history):
     cluster = WithoutSome().play(history)
@@ -247,7 +248,7 @@ def test_a_name_that_has_another_type_now_keeps_it():
 PIECES = taken(filled())
 
 
-@settings(max_examples=4 * settings().max_examples)
+@at_least(48)
 @given(st.integers(0, len(PIECES) - 1), st.data())
 def test_damaged_pieces_are_refused_or_are_a_state(number, data):
     pieces = [*PIECES]

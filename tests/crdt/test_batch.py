@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import (
@@ -29,6 +29,7 @@ from coterie.crdt.fragment import Fragment
 from coterie.crdt.store_format import decode_fragment
 from tests.crdt.cluster import make
 from tests.crdt.disk import Disk, loaded
+from tests.crdt.examples import at_least
 from tests.crdt.test_interrupts import every_line, verify
 
 ACCOUNTS = "abcd"
@@ -337,7 +338,7 @@ HISTORIES = st.lists(
 )
 
 
-@settings(max_examples=3 * settings().max_examples)
+@at_least(36)
 @given(HISTORIES)
 def test_no_replica_ever_shows_a_part(history: list[tuple[Any, ...]]) -> None:
     """Messages are lost, come late, twice and in any order."""

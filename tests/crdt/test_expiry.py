@@ -3,7 +3,7 @@
 import math
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie.crdt import Delta, HybridClock, LWWMap, LWWRegister, ORMap, ORSet, Store
@@ -12,6 +12,7 @@ from coterie.crdt.expiry import TENTH, TTL_MAX
 from coterie.crdt.store_format import decode_fragment
 from coterie.crdt.values import ENDING
 from tests.crdt.cluster import KEYS, SIZE, Cluster, cuts, keys, leaf_key, replicas
+from tests.crdt.examples import at_least
 from tests.crdt.test_interrupts import every_line
 
 SECOND = 10**9
@@ -369,7 +370,7 @@ def ends_everywhere(history):
     assert all(not store.ends.at and not store.ended for store in cluster.stores)
 
 
-@settings(max_examples=3 * settings().max_examples)
+@at_least(36)
 @given(st.lists(ending, min_size=20, max_size=80))
 @example([("write_for", 0, "k0", 5), ("write", 1, "k0"), ("push", 0, 1, 1), ("end", 1, True)])
 def test_stores_whose_clocks_differ_end_in_the_same_state(history):

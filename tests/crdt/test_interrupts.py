@@ -17,7 +17,6 @@ from types import CodeType, FrameType
 from typing import Any
 
 import pytest
-from hypothesis import settings
 
 from coterie import crdt
 from coterie.crdt import (
@@ -38,6 +37,7 @@ from coterie.crdt import (
 from coterie.crdt.store_format import decode_fragment
 from tests.crdt.cluster import make, pull
 from tests.crdt.disk import Disk, loaded
+from tests.crdt.examples import SCALE
 from tests.crdt.messages import message
 
 HERE = str(Path(crdt.__file__).resolve().parent)
@@ -47,7 +47,7 @@ class Stopped(BaseException):
     """Raised at some line; not an `Exception`, as KeyboardInterrupt is not."""
 
 
-OFTEN = settings().max_examples // 12
+OFTEN = SCALE
 """How often a change is stopped at one line, if it comes there so often: once, and ten times in
 `make long`."""
 

@@ -8,11 +8,12 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import order
 from coterie.crdt.order import REBUILD, SORTED_AT_ONCE, WALKED_AT_ONCE, KeyOrder
+from tests.crdt.examples import at_least
 
 Step = tuple[Any, ...]
 
@@ -129,7 +130,7 @@ def agrees_with_sorting(history: list[Step]) -> None:
     naive.count(b"")
 
 
-@settings(max_examples=40)
+@at_least(40)
 @given(st.lists(steps, max_size=60))
 def test_it_shows_what_sorting_would_show(history: list[Step]) -> None:
     with patch.multiple(order, SORTED_AT_ONCE=2, WALKED_AT_ONCE=2):

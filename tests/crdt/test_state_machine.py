@@ -21,6 +21,7 @@ from hypothesis.stateful import (
 )
 
 from coterie.crdt import Delta, HybridClock
+from tests.crdt.examples import SCALE
 from tests.crdt.histories import World
 from tests.crdt.laws import REPLICAS, SUBJECTS, Subject
 
@@ -161,7 +162,7 @@ class Machine(RuleBasedStateMachine):
 
 @pytest.mark.parametrize("subject", SUBJECTS, ids=repr)
 def test_replicas_show_what_the_reference_says_whatever_befalls_them(subject: Subject) -> None:
-    examples = max(EXAMPLES, settings().max_examples // 2)  # more of them in `make long`
+    examples = max(EXAMPLES, 6 * SCALE)  # more of them in `make long`
     machine: Any = lambda: Machine(subject)  # noqa: E731  # the signature asks for a class
     run_state_machine_as_test(
         machine, settings=settings(max_examples=examples, stateful_step_count=STEPS)

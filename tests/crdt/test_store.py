@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie.crdt import CrdtError, Delta, HybridClock, LWWMap, MVRegister, ORSet, PNCounter, Store
@@ -18,6 +18,7 @@ from coterie.crdt.store_format import FRAGMENT_EVENTS_MAX, decode_fragment
 from tests.crdt.cluster import SIZE, Cluster, Step, leaf_key, make, pull, steps
 from tests.crdt.corruption import mutated
 from tests.crdt.disk import Disk, loaded
+from tests.crdt.examples import at_least
 from tests.crdt.messages import message, told
 
 # Named values.
@@ -203,7 +204,7 @@ def test_clocks_follow_what_they_hear() -> None:
     assert fast.open("m", LWWMap).value == {"k": 2, "other": 2}
 
 
-@settings(max_examples=60)
+@at_least(60)
 @given(st.lists(steps, max_size=40))
 @example([("write", 0, "k0"), ("remove", 0, "k0")])
 def test_equal_digests_are_equal_states(history: list[Step]) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie.crdt import ORSet, Store
 from coterie.crdt.context import Span
 from coterie.crdt.store_format import decode_fragment
 from tests.crdt.cluster import Cluster, Step, cuts, held, leaf_key, make, pull, steps
+from tests.crdt.examples import at_least
 from tests.crdt.messages import message
 
 HISTORIES = st.lists(steps, min_size=30, max_size=90)
@@ -37,7 +38,7 @@ def relays_what_it_knows_ahead_of_its_context() -> None:
     assert last.entries == second.entries
 
 
-@settings(max_examples=2 * settings().max_examples)
+@at_least(24)
 @given(HISTORIES)
 def test_stores_converge_to_the_live_dots(history: list[Step]) -> None:
     converges_to_the_live_dots(history)
@@ -52,14 +53,14 @@ REMOVED_DURING_A_COMPARISON: list[Step] = [
 ]
 
 
-@settings(max_examples=3 * settings().max_examples)
+@at_least(36)
 @given(st.lists(cuts, min_size=30, max_size=90))
 @example(REMOVED_DURING_A_COMPARISON)
 def test_stores_that_cut_their_logs_converge_to_the_live_dots(history: list[Step]) -> None:
     converges_to_the_live_dots(history)
 
 
-@settings(max_examples=3 * settings().max_examples)
+@at_least(36)
 @given(st.lists(cuts, min_size=30, max_size=90))
 def test_stores_agree_when_one_is_lost_with_its_last_events(history: list[Step]) -> None:
     cluster = Cluster().play(history)

@@ -1,0 +1,13 @@
+"""The number of examples for the properties that need more than the laws do."""
+
+from hypothesis import settings
+
+from tests.crdt.conftest import PROFILE
+
+SCALE = 1 if PROFILE == "ci" else settings().max_examples // 12
+"""The factor for slow tests. A build raises only the minimum number of examples."""
+
+
+def at_least(examples):
+    """Return settings with `examples` examples, or with more if the profile asks for more."""
+    return settings(max_examples=max(examples * SCALE, settings().max_examples))

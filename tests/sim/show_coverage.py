@@ -1,0 +1,62 @@
+"""Print the branch coverage that random plans reach; `make sim-coverage`.
+
+The optional arguments are the first seed and the number of plans. The exit status is 1 if a plan fails.
+"""
+
+import json
+import multiprocessing
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+from coverage import Coverage
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = ("gossip", "crdt")
+
+
+def measure(seeds, folder):
+    """Play the plans of `seeds` in a new process, and return the seeds that fail."""
+    patterns = [f"{ROOT / package}/*" for package in PACKAGES]
+    coverage = Coverage(f"{folder}/data", data_suffix=True, branch=True, include=patterns)
+    with coverage.collect():
+        from coterie.sim.search.sweep import row  # noqa: PLC0415  # imports count as well
+
+        failed = [seed for seed in seeds if row(seed)["verdict"] != "held"]
+    coverage.save()
+    return failed
+
+
+def report(folder):
+    """Print the coverage of each package, and the functions of `gossip` that were never called."""
+    coverage = Coverage(f"{folder}/data", branch=True)
+    coverage.combine([folder])
+    coverage.json_report(outfile=f"{folder}/report.json")
+    files = json.loads(Path(folder, "report.json").read_text("utf-8"))["files"]
+    files = {Path(name).resolve().relative_to(ROOT): file for name, file in files.items()}
+    for path, file in sorted(files.items()):
+        summaries = {name: each["summary"] for name, each in file["functions"].items()}
+        missed = [n for n, s in summaries.items() if s["num_statements"] and not s["covered_lines"]]
+        if missed and path.parts[0] == "gossip":
+            print(f"not reached in {path}: {', '.join(missed)}")
+    for package in PACKAGES:
+        summaries = [file["summary"] for path, file in files.items() if path.parts[0] == package]
+        covered = sum(summary["covered_branches"] for summary in summaries)
+        total = sum(summary["num_branches"] for summary in summaries)
+        print(f"{package}: {covered} of {total} branches, {covered / total:.1%}")
+
+
+def main(first=0, plans=300):
+    jobs, seeds = os.cpu_count() or 1, range(first, first + plans)
+    with tempfile.TemporaryDirectory() as folder:
+        with multiprocessing.get_context("spawn").Pool(jobs, maxtasksperchild=1) as pool:
+            shares = [(seeds[job::jobs], folder) for job in range(jobs)]
+            failed = sorted(seed for share in pool.starmap(measure, shares, 1) for seed in share)
+        report(folder)
+    print(f"{plans} plans, failed seeds: {failed or 'none'}")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*map(int, sys.argv[1:])))
