@@ -628,8 +628,13 @@ class Handle(NamedValues):
     def swap(self, other: Handle) -> bool:
         """Exchange the disks of this node and another one, as volumes that are attached to other
         machines. False if one of them still runs, or has no data directory.
+
+        Also False if only one of them has a configured name. The other one would take that name
+        from the directory, and only an operator can resolve a conflict with a configured name.
         """
         mine, theirs, watch = self._host, other._host, self._world.watch
+        if bool(mine.hostname) != bool(theirs.hostname):
+            return False
         if any(host.peer is not None or not host.boots or host.diskless for host in (mine, theirs)):
             return False
         self._world.disturb(Kind.SWAP, mine.index, theirs.index)

@@ -52,9 +52,15 @@ def restore(node: Handle, pieces: list[bytes]) -> bool:
 
 
 def undelete(node: Handle, pieces: list[bytes]) -> bool:
-    """Write again what a backup has and the node lacks. Return whether there was anything."""
-    again = Undelete(node._speaking().store)
+    """Write again what a backup has and the node lacks. Return whether there was anything.
+
+    A node merges a backup before it undeletes, so this does nothing if the node lacks updates.
+    """
+    store = node._speaking().store
+    again = Undelete(store)
     for _, fragment in ranges(pieces):
+        if not store.context.covers(fragment.known):
+            return False
         again.take(fragment)
     while again.finish():
         pass

@@ -576,6 +576,8 @@ class Membership:
         riding, tags_hash = self.tags.carried(name, tags)
         me = former._replace(name=name, epoch=former.epoch + 1, incarnation=0)
         if identity is not None:
+            # The former key belongs to the original member, whose epoch may be lower than ours.
+            self._tombstones.discard(former)
             self.identity, me = identity, me._replace(key=identity.key)
         self._declare(me._replace(tags=riding, tags_hash=tags_hash))
 

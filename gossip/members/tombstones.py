@@ -27,3 +27,7 @@ class Tombstones:
         self._last[gone.name, gone.key] = gone.order[:2]
         if len(self._last) > TOMBSTONES_MAX:
             self._last.popitem(last=False)
+
+    def discard(self, claim: Claim) -> None:
+        """Remove the tombstone of the subject of a claim."""
+        self._last.pop((claim.name, claim.key), None)

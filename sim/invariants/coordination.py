@@ -242,6 +242,7 @@ class Admitted(NamedTuple):
     at: int
     process: Process
     n: int
+    is_published: bool
 
 
 class LimitsChecker:
@@ -270,10 +271,13 @@ class LimitsChecker:
         """A limit let something through. In a calm run it knows what others did a second ago."""
         process, (name, length) = (host.index, host.boots), limit
         earlier = self._near.setdefault((limit, peer.store.clock.wall() // length), [])
-        known = sum([e.n for e in earlier if e.process == process or e.at < now - SECOND])
+        visible = [e for e in earlier if e.process == process or e.at < now - SECOND]
+        known = sum(e.n for e in visible if e.process == process or e.is_published)
+        if known < sum(e.n for e in visible):
+            self._report.exempt("a member with a memory limit did not publish its counts")
         if calm and peer.readiness.ready:
             self._report.checked("near")
             if known + n > RATE:
                 detail = f"{n} uses of {name!r} after {known}, not {RATE}"
                 self._report("near", host.name, now, detail)
-        earlier.append(Admitted(now, process, n))
+        earlier.append(Admitted(now, process, n, is_published=not host.memory_limit))

@@ -185,6 +185,8 @@ class Exemptions:
 
     def origin(self, host: Host, dot: Dot, now: int) -> Origin:
         """Return the origin of a write that the process of `host` has just made."""
+        if abs(host.clocks.error) > STEP // 2:  # a paused process writes without taking a step
+            self.wrong_clocks.add(host.index)
         if not self._samples:
             self._sample(now)
         return Origin(self.boots[host.index], now, dot)

@@ -145,6 +145,8 @@ class MembersChecker:
         """A member changed the claim about itself."""
         before, observer.me = observer.me, me
         self._down.pop(me.name, None)
+        if before is not None and before.key != me.key:
+            observer.beliefs.pop(before.name, None)  # a clone returns the name to the original
         if before is not None and _order(me) < _order(before):
             detail = f"{host.name} announces {_words(_order(me))} after {_words(_order(before))}"
             self._report("forward", host.name, now, detail)

@@ -206,8 +206,8 @@ async def test_an_old_directory_that_is_put_back_takes_nothing_back(tmp_path):
             before = b.digest()
         shutil.rmtree(tmp_path / "a")
         (tmp_path / "old").rename(tmp_path / "a")
+        assert b"gone" in (tmp_path / "a" / FILE).read_bytes()
         async with Node(settings) as a:
-            assert "gone" in a.set("s")
             with trio.fail_after(60):
                 while a.digest() != b.digest():
                     assert not a.converged()

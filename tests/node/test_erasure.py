@@ -5,14 +5,15 @@ from __future__ import annotations
 import trio
 
 from coterie.crdt import CausalContext, HybridClock, LWWMap, Store
-from coterie.node.storage.erasure import is_gone, mark
+from coterie.crdt.erasure import mark
+from coterie.node.storage.erasure import is_gone
 from tests.gossip.conversation import Conversation, where
 
 
 async def confirms(store, seen):
     """Whether the member with this store says by now that nothing is left."""
     with trio.move_on_after(1):
-        return await is_gone(store, None, lambda: None, seen)
+        return await is_gone(store, None, lambda: None, seen, lambda: None)
     return False
 
 
