@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import reduce
+from itertools import chain
 from operator import or_
 
 from coterie.crdt import CrdtError
@@ -102,6 +103,11 @@ class ShardingChecker:
             self._settle(now)
             self._failed.add(host.index)
             self._failed_at = now
+        elif self._writes:
+            # A cluster that shrinks below the replication factor has one copy at each member.
+            remaining = sum(other.peer is not None for other in self._hosts if other is not host)
+            for write in chain.from_iterable(self._writes.values()):
+                write.copies = min(write.copies, remaining + self._failures)
 
     def look(self, network: Network, now: int) -> None:
         """See which writes all have to find by now, and whether each still has a copy."""
@@ -155,7 +161,9 @@ class ShardingChecker:
         if found is None or (found.kind < ABSENT_OR_FOUND and found.value is None):
             return  # out of reach
         number = None if found.value is None else unpack(found.value)
-        for write in expected:
+        for write in [
+            each for each in expected if not each.lost
+        ]:  # lost while the read was pending
             self._report.checked("found")
             is_own = write.process == (host.index, host.boots)
             if (write.spread or (is_own and found.kind == OWN)) and self._is_older(

@@ -1,7 +1,8 @@
 """Hypothesis profiles for these tests: the same examples in every run, and none judged by time.
 
-`make test` draws 12 examples of each property, because many laws apply to each type. A build draws 100
-(`HYPOTHESIS_PROFILE=ci`), and `make long` 120 (`many`). `explore` draws new examples in each run.
+`make test` draws 12 examples of each property, because many laws apply to each type. A build draws
+100 (`HYPOTHESIS_PROFILE=ci`), and `make long` 120 (`many`). `explore` draws new examples in each
+run.
 """
 
 from __future__ import annotations

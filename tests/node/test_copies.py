@@ -203,7 +203,7 @@ async def test_an_old_directory_that_is_put_back_takes_nothing_back(tmp_path):
             a.map("m").update({str(number): "new" for number in range(0, 700, 2)})
             await a.sync(acks=2, timeout=20)
             await until(lambda: not b._started().store.log)  # all have it: no log tells of it
-            before = b.digest()
+            before = b.map("m").value
         shutil.rmtree(tmp_path / "a")
         (tmp_path / "old").rename(tmp_path / "a")
         assert b"gone" in (tmp_path / "a" / FILE).read_bytes()
@@ -212,7 +212,7 @@ async def test_an_old_directory_that_is_put_back_takes_nothing_back(tmp_path):
                 while a.digest() != b.digest():
                     assert not a.converged()
                     await trio.lowlevel.checkpoint()
-            assert a.digest() == before
+            assert (a.map("m").value, a.set("s").value) == (before, set())
             assert a.counter("visits").value == 6
 
 

@@ -1,6 +1,7 @@
 """Print the branch coverage that random plans reach; `make sim-coverage`.
 
-The optional arguments are the first seed and the number of plans. The exit status is 1 if a plan fails.
+The optional arguments are the first seed and the number of plans.
+The exit status is 1 if a plan fails.
 """
 
 import json
@@ -21,7 +22,7 @@ def measure(seeds, folder):
     patterns = [f"{ROOT / package}/*" for package in PACKAGES]
     coverage = Coverage(f"{folder}/data", data_suffix=True, branch=True, include=patterns)
     with coverage.collect():
-        from coterie.sim.search.sweep import row  # noqa: PLC0415  # imports count as well
+        from coterie.sim.search.sweep import row  # imports count as well
 
         failed = [seed for seed in seeds if row(seed)["verdict"] != "held"]
     coverage.save()
