@@ -230,6 +230,8 @@ class CommonClock:
         """How far the time of now is ahead of that by which an event of this replica was made."""
         before = next((each.before for each in self.changes if event < each.event), self._ahead)
         ahead = self._ahead - before
+        if ahead < 0 and any(each.slept and event < each.event for each in self.changes):
+            return 0  # the uptime itself may have jumped
         slept = self._slept and self._followed is None and ahead > 0
         return 0 if slept or abs(ahead) <= STEP else ahead
 

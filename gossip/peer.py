@@ -855,8 +855,8 @@ class Peer(NamedValues, Messaging):
         return self._membership.members()
 
     def left_with_data(self) -> list[str]:
-        """The listed members that have left and may keep data in a directory."""
-        claims = self._membership.claims()
+        """Return the listed or remembered members that left and may keep data in a directory."""
+        claims = (*self._membership.claims(), *self._membership.recalled.values())
         return [c.name for c in claims if c.state is State.LEFT and has_disk(c.more)]
 
     def count_others(self) -> tuple[int, int]:

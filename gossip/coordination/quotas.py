@@ -80,9 +80,11 @@ Then = Callable[[int], None]
 class Ballot:
     """The promises of others to this process in one window."""
 
-    __slots__ = ("answered", "pause", "tries", "votes", "waiting", "won")
+    __slots__ = ("answered", "expires", "pause", "tries", "votes", "waiting", "won")
 
-    def __init__(self, wanted: list[int]) -> None:
+    def __init__(self, wanted: list[int], expires: int) -> None:
+        self.expires = expires
+        """The uptime at which the window ends. A clock that goes back must not reopen it."""
         self.votes: dict[int, dict[str, None]] = {quota: {} for quota in wanted}
         """The members that have promised each quota."""
         self.answered: dict[str, None] = {}
@@ -144,7 +146,7 @@ class Quotas:
     def held(self, window: Window) -> list[int]:
         """The quotas that this process has in a window."""
         ballot = self._ballots.get(window)
-        return [] if ballot is None else ballot.won
+        return [] if ballot is None or self._uptime() >= ballot.expires else ballot.won
 
     def is_settled(self, window: Window) -> bool:
         """Whether it is known if this process has its quota in a window."""
@@ -163,7 +165,8 @@ class Quotas:
                 ballot.waiting.append(then)
             return
         self._forget()
-        ballot = self._ballots[window] = Ballot(self._needed())
+        expires = self._uptime() + (window[1] + 1) * window[0] - self._wall() + APART
+        ballot = self._ballots[window] = Ballot(self._needed(), expires)
         ballot.waiting.append(then)
         promised = self._promise(window, self.replica, [*ballot.votes], self._wall())
         self._count(ballot, promised, self._membership.me.name)

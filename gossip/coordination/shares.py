@@ -25,7 +25,7 @@ from coterie.gossip.shared import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import ShareOf, ShareWanted
 
-from .quotas import LATE, Quotas
+from .quotas import APART, LATE, Quotas
 
 KEYS_MAX = 2**16
 """The most keys and windows of which a member knows what it has used: 15 MB. Beyond that it admits
@@ -303,6 +303,9 @@ class Shares:
 
     def _give(self, message: ShareWanted) -> int:
         """Give a part of our share away."""
+        begin = message.window * message.length
+        if not begin - APART <= self._wall() < begin + message.length + APART:
+            return 0  # one of the two clocks is wrong, so the hits would fall into another window
         share = self._share(message.key, message.window, message.length)
         if share is None or not self._quotas.names:
             return 0

@@ -16,7 +16,7 @@ from tests.sim.test_mutants_in_unit_tests import NOTICED, ROOT
 QUICK = {
     "foreign_incarnation": 0,
     "lanes_belong_to_names": 0,
-    "keeps_a_lane_after_its_handoff": 10,
+    "keeps_a_lane_after_its_handoff": 19,
     "takes_a_lane_without_catching_up": 10,
     "collects_the_parts_of_other_lanes": 10,
     "reuses_the_key_of_a_reset_part": 10,

@@ -257,3 +257,16 @@ def test_a_hit_that_nobody_waits_for_any_more_is_not_admitted():
     sim.run(0.1)
     assert made.admitted is False
     assert hit(sim["n0"], 1).admitted is not False
+
+
+@pytest.mark.parametrize("was_used", [False, True])
+def test_a_clock_that_goes_back_does_not_reopen_the_previous_window(was_used):
+    sim = Simulation(nodes=3, seed=1)
+    sim.run(70.0)
+    if was_used:
+        hit(sim["n2"], length=60 * SECOND)
+    sim.run(52.0)  # two seconds into the next minute
+    sim["n2"].jump(-10)
+    hits = [hit(sim["n2"], length=60 * SECOND) for _ in range(RATE)]
+    sim.run(3.0)
+    assert [each.admitted for each in hits] == [False] * RATE

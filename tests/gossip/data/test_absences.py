@@ -93,3 +93,12 @@ def test_beyond_the_horizon_the_older_put_returns():
     sim.run(180.0)
     assert sim["n0"]._peer().awaited() == []
     assert after_return(sim) == [LARGE] * 3
+
+
+def test_a_restarted_member_remembers_the_directories_that_left():
+    sim = formed()
+    for name in ("n2", "n1"):
+        sim[name].leave()
+        sim.run(5.0)
+    replace_member(sim, "n0")
+    assert sorted(sim["n0"]._peer().left_with_data()) == ["n1", "n2"]

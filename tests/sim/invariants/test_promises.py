@@ -58,6 +58,8 @@ def asks(sim: Simulation) -> None:
     sim["n5"].crash(power=True)  # so the first one lasts until its deadline
     sim["n2"].query("weather", timeout=0.5, relays=2)
     sim["n2"].query("weather", timeout=0.5, think=0.4999, only=["n1"])
+    sim["n2"].query("weather", timeout=0.5, think=0.4995)
+    sim["n2"].query("weather", timeout=0.5, only=["n1"], zone="east")
     sim.run(5.0)
 
 
