@@ -27,7 +27,7 @@ test: $(VENV)        ## the tests, on all cores
 	@$(TESTS) -m "not long"
 
 long: $(VENV)        ## the tests that have no room in a build
-	@$(TESTS) -m long
+	@$(TESTS) -m long --timeout 1200
 	@HYPOTHESIS_PROFILE=many $(TESTS) -m "not long" --timeout 1200 tests/crdt
 
 soak: $(VENV)        ## ten minutes in which everything happens at once to real agents

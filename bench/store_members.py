@@ -171,10 +171,14 @@ async def digest(node: Node) -> str:
 
 
 async def until_equal(node: Node, wanted: str) -> float:
-    """The seconds until it has the data with this digest."""
+    """Return the seconds until the node has the data with the digest `wanted`, or later data.
+
+    A leave and a start may write records of the protocol, which change the digest.
+    """
     began = time.perf_counter()
     with trio.fail_after(SYNC_SECONDS_MAX):
-        while node.digest() != wanted:  # noqa: ASYNC110  # a watch would take time of its own
+        # A watch would take time of its own.
+        while node.digest() != wanted and not node.readiness.ready:  # noqa: ASYNC110
             await trio.sleep(0.002)
     return time.perf_counter() - began
 

@@ -157,11 +157,17 @@ def connected(sim: Simulation, core: Collection[str]) -> bool:
     """
     by_address = {host.address: host.name for host in sim._world.hosts}
     peers = dict(_peers(sim, core))
-    nodes = {peer.name: name for name, peer in peers.items()}
+    # Nodes without a configured name may have the same name until they meet.
+    nodes = {
+        (m.name, m.id): name
+        for name, peer in peers.items()
+        for m in peer.members()
+        if m.name == peer.name
+    }
     knows: dict[str, set[str]] = {name: set() for name in peers}
     for name, peer in peers.items():
         called = [by_address[at] for at in peer._reconnect._joins if at in by_address]
-        listed = [nodes.get(m.name, "") for m in peer.members() if m.state != "left"]
+        listed = [nodes.get((m.name, m.id), "") for m in peer.members() if m.state != "left"]
         for other in (*called, *listed):
             if other in peers:
                 knows[name].add(other)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
+from threading import RLock
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -78,10 +79,14 @@ def checked(overrides: Mapping[str, Any]) -> dict[str, int]:
     return values
 
 
+_LOCK = RLock()
+"""The constants belong to the process, so the threads of a Dask worker play one plan at a time."""
+
+
 @contextmanager
 def lowered(overrides: Mapping[str, Any]) -> Iterator[None]:
     """Replace the constants of these thresholds while the block runs."""
-    with ExitStack() as patches:
+    with _LOCK, ExitStack() as patches:
         for name, value in checked(overrides).items():
             for place in THRESHOLDS[name].constants.split():
                 module, _, constant = place.rpartition(".")

@@ -13,11 +13,12 @@ from coterie.sim.search.marks import BEFELL, Marks
 from coterie.sim.search.swarm import draw
 from tests.sim.plans import drawn
 
-SWARM = (*range(6), 10, 23, 26, 34, 50)
+SWARM = (0, 1, 2, 4, 5, 6, 8, 10, 15, 18, 25, 28, 32, 41, 70, 106, 117, 128)
 """Seeds of sweeps, with which everything happens that can be drawn (a test says so)."""
 
-HAND_MADE = {"fate", "skew"}
-"""What nobody draws: the first is laid down by `shrink` alone, the second is half a `jump`."""
+HAND_MADE = {"fate", "skew", "partition", "heal"}
+"""The actions that no plan draws. Only `shrink` adds `fate`; plans use `jump`, `sever` and
+`mend`."""
 
 LEAKS = [name for name, canary in CANARIES.items() if canary.leak]
 

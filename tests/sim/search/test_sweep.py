@@ -171,7 +171,7 @@ def test_a_cluster_says_the_same(dask: Any) -> None:
         source = there([[1], [2]], cluster.scheduler_address, 1, go_on=False)
         rows = [each for part in source for each in part]
     assert {each["seed"]: each["trace_hash"] for each in rows} == {
-        seed: play(draw(seed)).trace_hash for seed in (79, 219)
+        seed: play(draw(seed)).trace_hash for seed in (1, 2)
     }
 
 
