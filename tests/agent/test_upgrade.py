@@ -20,6 +20,7 @@ from coterie.cli.command import main
 from coterie.cli.demo.cluster import Agent, Cluster
 from coterie.node.secret import new_secret
 from tests.deploy.container import ROOT
+from tests.forked_agents import started_anew
 from tests.node.waiting import until
 
 NEXT = {
@@ -34,7 +35,7 @@ NEXT = {
         "            case Nack():",
     },
     "gossip/probing/prober.py": {
-        "    Nack,\n    Probe,\n": "    Later,\n    Nack,\n    Probe,\n",
+        "    Nack,\n": "    Later,\n    Nack,\n",
         "self._outbox.send(target, *frames, probe)": "self._outbox.send("
         "target, *frames, encode(Later('said later')), probe)",
     },
@@ -65,29 +66,26 @@ def later(tmp_path: Path) -> Path:
     return tmp_path
 
 
-FORMER = "f59b494"
-"""What was released before the members of a cluster had keys of their own."""
+FORMER = "93845ed"
+"""The commit of the previous release."""
 
 
 @pytest.fixture
 def former(tmp_path: Path) -> Path:
     """A folder with that release."""
-    line = ["git", "archive", FORMER, "coterie", "crdt", "gossip", "node"]
+    line = ["git", "archive", FORMER, "coterie", "crdt", "gossip", "node", "agent", "cli"]
     done = subprocess.run(line, cwd=ROOT, capture_output=True, check=False)
     if done.returncode:
         pytest.skip("there is no history here")
     with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
         archive.extractall(tmp_path, filter="data")
-    (tmp_path / "coterie/cli").mkdir()
-    program = (
-        "import runpy\nrunpy.run_module('coterie.node.daemon.tethered', run_name='__main__')\n"
-    )
-    (tmp_path / "coterie/cli/tethered.py").write_text(program)  # it had another place
     return tmp_path
 
 
 @pytest.fixture
-def agents() -> Iterator[list[Agent]]:
+def agents(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Agent]]:
+    # A forked agent would ignore PYTHONPATH, and run this release.
+    monkeypatch.setattr("coterie.cli.demo.cluster.started", started_anew)
     cluster = Cluster("abc")
     try:
         yield cluster.agents
@@ -174,10 +172,6 @@ def test_an_upgrade_and_new_secrets_lose_no_write(
                 with monkeypatch.context() as patch:
                     if release is not None:
                         patch.setenv("PYTHONPATH", str(release))
-                    elif agent is agents[2]:
-                        assert (
-                            main(["keys", "add", str(tmp_path / "new"), "--agent", one.http]) == 1
-                        )
                     restart(agent, agents, writer)
         check(agents, writer)
 
