@@ -208,7 +208,8 @@ def test_no_client_is_made_of_what_is_no_address(
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 def test_a_cluster_that_goes_away_is_said(dask: Any) -> None:
-    with dask.LocalCluster(1, processes=False, dashboard_address=None) as cluster:
+    # A worker thread would outlive the cluster, and lower thresholds during later tests.
+    with dask.LocalCluster(1, processes=True, dashboard_address=None) as cluster:
         source = there([[1], [2] * 400], cluster.scheduler_address, 1, go_on=False)
         assert seeds(next(source)) == [1]
         cluster.close()
