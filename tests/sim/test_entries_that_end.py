@@ -111,6 +111,8 @@ def some_end(patch):
         def write(self, *given, honest=honest, **named):
             if isinstance(self, InternalMap) or len(given) > 2:  # the caller has chosen an expiry
                 return honest(self, *given, **named)
+            if b"ledger" in self._prefix:  # `whole` adds up its entries, so none may expire alone
+                return honest(self, *given, **named)
             random = Random(f"{self.replica} {self._kernel.context.last(self.replica)}")
             ttl = random.choice([None] * 6 + [0.05, 0.4, 3, 12, 60, 300])
             return honest(self, *given, ttl=ttl)
