@@ -32,6 +32,9 @@ def first_release(tmp_path):
         pytest.skip("there is no history here")
     with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
         archive.extractall(tmp_path / "release", filter="data")
+    # Its agent needs an HTTP server that this release no longer depends on.
+    install = [sys.executable, "-m", "pip", "install", "-qq", "--target", tmp_path / "release"]
+    subprocess.run([*install, "hypercorn==0.18.0"], check=True)
     return tmp_path / "release"
 
 
