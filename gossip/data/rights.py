@@ -112,7 +112,8 @@ class Rights:
             for counter in islice(counters, AT_ONCE):
                 self._inherit(counter)
                 if counter.rights:
-                    with suppress(CrdtError):  # the recipient's total would be too large
+                    # If the recipient's total would overflow, the rights stay with this replica.
+                    with suppress(CrdtError):
                         counter.transfer(counter.rights, self._recipient)
 
     # Taking.

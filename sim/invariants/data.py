@@ -243,7 +243,7 @@ class DataChecker:
             if self._killer(event, dot, told) is None and self._shows(replica, key, known, now):
                 has_ttl = event.until is not None
                 if self._is_exempt(key, now) or (
-                    has_ttl and self._exemptions.most_clocks_were_wrong()
+                    has_ttl and self._exemptions.most_clocks_were_wrong(event.origin.at)
                 ):
                     continue
                 detail = f"{self.word(dot)} was seen, nothing replaced it, and it is not there"

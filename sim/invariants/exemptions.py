@@ -16,7 +16,7 @@ from coterie.crdt import CausalContext
 from coterie.crdt.clock import MAX_DRIFT_NS
 from coterie.crdt.context import Dot
 from coterie.gossip import Peer
-from coterie.gossip.common_clock import SLEPT, STEP
+from coterie.gossip.common_clock import EVEN_FOR, SLEPT, STEP
 from coterie.gossip.data import stability
 from coterie.gossip.member import State, has_disk
 from coterie.sim.invariants.promises import Report
@@ -93,9 +93,9 @@ class Exemptions:
         """The data directories of which a copy was started."""
         self._parked: list[tuple[int, set[object]]] = []
         """For each graceful stop, its time and the directories that guard the parked lanes."""
-        self.wrong_clocks: set[int] = set()
-        """The hosts whose wall clock is or was wrong."""
-        self._most_clocks_wrong = False
+        self.wrong_clocks: dict[int, int] = {}
+        """The latest time at which the wall clock of each host was wrong."""
+        self._most_clocks_wrong_until = -1
         self._unnoticed_sleep = self._slept = 0
 
     # Facts.
@@ -164,11 +164,14 @@ class Exemptions:
         boot = self.boots[host.index]
         boot.stepped_at, boot.peak_wall = now, max(boot.peak_wall, host.clocks.wall())
         if abs(host.clocks.error) > STEP // 2:
-            self.wrong_clocks.add(host.index)
-        if self.wrong_clocks and not self._most_clocks_wrong and peer.readiness.ready:
+            self.wrong_clocks[host.index] = now
+        if self.wrong_clocks and now > self._most_clocks_wrong_until and peer.readiness.ready:
+            # A process relies on a reading of another clock until it asks again.
+            since = max(boot.started, now - EVEN_FOR)
+            wrong = {self._hosts[i].member for i, at in self.wrong_clocks.items() if at >= since}
             expected = {*peer._quorum.known_names(), peer.name}
-            wrong = {self._hosts[index].member for index in self.wrong_clocks}
-            self._most_clocks_wrong = 2 * len(wrong & expected) > len(expected)
+            if 2 * len(wrong & expected) > len(expected):
+                self._most_clocks_wrong_until = now + SAMPLE_INTERVAL
         if now >= self._next_sample and self.updates:
             self._sample(now)
 
@@ -186,7 +189,7 @@ class Exemptions:
     def origin(self, host: Host, dot: Dot, now: int) -> Origin:
         """Return the origin of a write that the process of `host` has just made."""
         if abs(host.clocks.error) > STEP // 2:  # a paused process writes without taking a step
-            self.wrong_clocks.add(host.index)
+            self.wrong_clocks[host.index] = now
         if not self._samples:
             self._sample(now)
         return Origin(self.boots[host.index], now, dot)
@@ -212,9 +215,9 @@ class Exemptions:
         near = [min(each, bound) for each in peaks if each <= bound + host.clocks.elapsed]
         return wall, max([peak, *near]) + SECOND // 1000
 
-    def most_clocks_were_wrong(self) -> bool:
-        """Return whether a member expected more members with wrong clocks than with right ones."""
-        return self._grant("most clocks were wrong", self._most_clocks_wrong)
+    def most_clocks_were_wrong(self, since: int) -> bool:
+        """Return whether a member relied on a majority of wrong clocks at or after `since`."""
+        return self._grant("most clocks were wrong", since <= self._most_clocks_wrong_until)
 
     # Data.
 
@@ -255,7 +258,7 @@ class Exemptions:
             or self._grant("the put was not on the writer's disk", is_rolled_back)
             or self._grant("the put came from a copy", bool(copies))
             or self._grant("no member remembered the writer", len(blank) > 1)
-            or self.most_clocks_were_wrong()
+            or self.most_clocks_were_wrong(listed[-1])
         )
 
     def lanes_were_shared(self, last_change: int) -> bool:

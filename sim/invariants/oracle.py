@@ -86,6 +86,8 @@ class Oracle:
         self._receipts: dict[int, Receipts] = {}
         self._name_expiry: dict[str, float] = {}
         """The earliest time at which each name may be dropped."""
+        self._expiry_set: dict[str, int] = {}
+        """The time at which a client first set the expiry of each name."""
         self._spent: dict[Place, list[tuple[Origin, int]]] = {}
         """The decrements and transfers of each bounded counter that were not lost so far."""
         self._spendable_again: Counter[Place] = Counter()
@@ -154,9 +156,10 @@ class Oracle:
             self._report.exempt("the writer's clock was behind")
             write.assigned_expiry = assigned
 
-    def expires(self, name: str, at: int) -> None:
-        """Record that a client asked for a name to be dropped at this time."""
-        self._name_expiry[name] = min(at, self._name_expiry.get(name, FOREVER))
+    def expires(self, name: str, after: int, now: int) -> None:
+        """Record that a client asked for `name` to be dropped `after` nanoseconds from now."""
+        self._expiry_set.setdefault(name, now)
+        self._name_expiry[name] = min(now + after, self._name_expiry.get(name, FOREVER))
 
     def spent(self, host: Host, place: Place, amount: int, now: int) -> None:
         """Check the latest call, which decremented a bounded counter or transferred rights."""
@@ -268,8 +271,9 @@ class Oracle:
     ) -> str:
         """Return "" if a key may have the value `found`, or else the values that it may have."""
         exemptions, allowed = self._exemptions, []
-        has_ttl = any(each.expiry is not None for each in history.operations)
-        if has_ttl and exemptions.most_clocks_were_wrong():
+        expiring = [each.origin.at for each in history.operations if each.expiry is not None]
+        has_ttl = bool(expiring)
+        if has_ttl and exemptions.most_clocks_were_wrong(min(expiring)):
             return ""
         slack = exemptions.slack
         latest = now + slack if clock_is_right else FOREVER
@@ -292,7 +296,7 @@ class Oracle:
         if cell.place.name in self._name_expiry:
             if self._name_expiry[cell.place.name] <= now + self._exemptions.slack:
                 reason = "the name has expired"
-            elif self._exemptions.most_clocks_were_wrong():
+            elif self._exemptions.most_clocks_were_wrong(self._expiry_set[cell.place.name]):
                 return True
         if reason:
             self._report.exempt(reason)

@@ -94,6 +94,8 @@ class ShardingChecker:
         self._at_rest: Collection[str] = ()
         """The members of a core that agrees."""
         self.expelled: set[str] = set()
+        self._disruptions = 0
+        """The number of address changes and expulsions at the latest check."""
 
     # Called as the run goes.
 
@@ -104,10 +106,7 @@ class ShardingChecker:
             self._failed.add(host.index)
             self._failed_at = now
         elif self._writes:
-            # A cluster that shrinks below the replication factor has one copy at each member.
-            remaining = sum(other.peer is not None for other in self._hosts if other is not host)
-            for write in chain.from_iterable(self._writes.values()):
-                write.copies = min(write.copies, remaining + self._failures)
+            self._limit_copies(sum(h.peer is not None for h in self._hosts if h is not host))
 
     def look(self, network: Network, now: int) -> None:
         """See which writes all have to find by now, and whether each still has a copy."""
@@ -161,9 +160,11 @@ class ShardingChecker:
         if found is None or (found.kind < ABSENT_OR_FOUND and found.value is None):
             return  # out of reach
         number = None if found.value is None else unpack(found.value)
-        for write in [
-            each for each in expected if not each.lost
-        ]:  # lost while the read was pending
+        if host.name in self.expelled:
+            self._report.exempt("the reader was expelled")
+            return
+        # A write may have been lost while the read was pending.
+        for write in [each for each in expected if not each.lost]:
             self._report.checked("found")
             is_own = write.process == (host.index, host.boots)
             if (write.spread or (is_own and found.kind == OWN)) and self._is_older(
@@ -270,26 +271,39 @@ class ShardingChecker:
 
     def _settle(self, now: int) -> None:
         """Forget earlier failures if every shard has its copies again."""
+        if not self._failed or now - self._failed_at < NOTICED:
+            return
         peers = [host.peer for host in self._hosts if host.running and host.peer is not None]
-        is_noticed = self._failed and now - self._failed_at >= NOTICED
-        if is_noticed and not any(peer.shards.placement.lacking() for peer in peers):
+        # A member that does not take part yet reports that nothing is missing.
+        is_known = all(p.shards.is_used and p.shards.placement.was_complete for p in peers)
+        if peers and is_known and not any(peer.shards.placement.lacking() for peer in peers):
             self._failed.clear()
+            self._limit_copies(len(peers))
+
+    def _limit_copies(self, members: int) -> None:
+        """Expect one replica per member in a cluster that is below the replication factor."""
+        for write in chain.from_iterable(self._writes.values()):
+            write.copies = min(write.copies, members + self._failures)
 
     def _together(self, network: Network) -> bool:
         """Whether all members that run reach each other, and know it."""
         ways = {network.faults, *(link.faults for link in network._links.values())}
         if network.cuts or not all(map(_is_good, ways)):
             return False
-        if network.befell["rebound"] or self.expelled:
+        disruptions = network.befell["rebound"] + len(self.expelled)
+        if disruptions != self._disruptions:
+            self._disruptions = disruptions
             return False
-        hosts = [host for host in self._hosts if host.peer is not None]
+        hosts = [h for h in self._hosts if h.peer is not None and h.name not in self.expelled]
         if any(host.paused or host.service for host in hosts):
             return False
         for host in hosts:
             assert host.peer is not None
             for other in hosts:
                 claim = host.peer._membership.get(other.member)
-                if other.running and (claim is None or not claim.state.running):
+                if other.running and (
+                    claim is None or not claim.state.running or claim.address != other.seen_as
+                ):
                     return False
         return True
 

@@ -167,12 +167,14 @@ class VerdictsChecker:
         first = max((at for at, (since, *_) in enumerate(sizes) if since <= began), default=0)
         *counts, last = [size for _, size, _ in sizes[first:]]
         unsuspected = min([count for *_, count in sizes[first:]])
+        # The table may have shrunk in the step that opened the suspicion, after its timer was set.
+        before = sizes[first - 1][1] if first and sizes[first][0] == began else 0
         row = began
         for since, size, others in reversed(sizes[: first + 1]):
             if size == others:
                 break
             row = min(row, since)
-        return min([*counts, last + 1]), max([*counts, last + 1]), unsuspected, row
+        return min([*counts, last + 1]), max([*counts, last + 1, before]), unsuspected, row
 
 
 def patience(timing: Timing, members: int, accusers: int, unsuspected: int) -> int:

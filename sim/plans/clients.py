@@ -40,7 +40,7 @@ class Client:
         given = step.arguments
         if step.do == "expire":
             if "seconds" in given:
-                self._oracle.expires(given["name"], self._now + nanoseconds(given["seconds"], ""))
+                self._oracle.expires(given["name"], nanoseconds(given["seconds"], ""), self._now)
             return
         updates = replica, self._updates + 1, self._peer.context().last(replica)
         if updates[1] > updates[2]:

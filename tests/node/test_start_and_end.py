@@ -7,6 +7,7 @@ import sys
 import pytest
 import trio
 
+from coterie.gossip import MemberJoined
 from coterie.node import Node, NodeClosed, NodeError
 from tests.node.test_node import config, states, until
 
@@ -67,3 +68,16 @@ async def test_a_callback_that_ends_the_program_is_a_leave(tmp_path):
         await until(lambda: states(stays) == ["left", "alive"])
     async with Node(config("goes", data_dir=tmp_path)) as goes:
         assert goes.counter("visits").value == 1
+
+
+async def test_events_during_the_wait_for_a_counter_lane_reach_the_first_subscriber(tmp_path):
+    async with Node(config("stays")) as stays:
+        settings = config("restarts", join=[str(stays.address)], data_dir=tmp_path)
+        async with Node(settings) as first:
+            first.counter("visits").increment()
+            await first.sync(acks=2, timeout=30)
+        async with Node(settings) as second:
+            assert states(second) == ["alive", "alive"]
+            with trio.fail_after(30):
+                event = await anext(second.events())
+    assert (type(event), event.member.name) == (MemberJoined, "stays")

@@ -3,6 +3,7 @@
 import pytest
 
 from coterie.crdt import PNCounter
+from coterie.crdt.erasure import keys_of, remove_counter_tombstones
 from coterie.sim import Simulation
 from tests.gossip.data.test_baselines import restart_and_write
 
@@ -109,3 +110,22 @@ def test_the_owner_of_a_lane_removes_its_reset_parts():
     sim.run(30.0)
     assert values(sim) == {0}
     assert [parts(node) for node in sim.nodes] == [0, 0, 0]
+
+
+@pytest.mark.parametrize(("name", "prefix"), [("visits", False), ("vis", True)])
+def test_erase_removes_the_tombstone_in_a_lane_without_an_owner(name, prefix):
+    sim = formed()
+    sim["n2"].counter("views").increment(7)
+    sim.run(1.0)
+    sim["n2"].crash()
+    sim["n2"].restart()
+    sim.run(5.0)
+    store = sim["n0"]._peer().store
+    assert store.remove(keys_of(store, name, None, prefix=prefix))
+    sim.run(30.0)
+    assert any(b"visits" in key for key in store.entries)
+    remove_counter_tombstones(store, name, None, prefix=prefix)
+    sim.run(30.0)
+    for node in sim.nodes:
+        assert not any(b"visits" in key for key in node._peer().store.entries)
+        assert (node.counter("visits").value, node.counter("views").value) == (0, 7)
