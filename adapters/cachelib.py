@@ -12,9 +12,9 @@ from typing import Any
 
 from cachelib.base import BaseCache
 
-from coterie.adapters.objects import Objects, PlainData, SignedPickles
+from coterie.adapters.serialization import Objects, PlainData, SignedPickles
 from coterie.adapters.shared_values import VALUES_MAX, SharedValues
-from coterie.node.pickled import CACHELIB
+from coterie.node.pickle_policy import CACHELIB
 
 
 class CoterieCache(BaseCache):

@@ -42,7 +42,7 @@ from channels.layers import BaseChannelLayer
 from coterie.adapters.long_messages import Assembly, broadcasts
 from coterie.adapters.shared_node import shared_node
 from coterie.gossip import UserEvent, UserEventsLost
-from coterie.node.hosted.host import broadcast_at_once, listen, say
+from coterie.node.threaded.base import broadcast_at_once, listen, say
 
 log = logging.getLogger("coterie")
 

@@ -23,9 +23,9 @@ from typing import Any
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
-from coterie.adapters.objects import SignedPickles
+from coterie.adapters.serialization import SignedPickles
 from coterie.adapters.shared_values import VALUES_MAX, SharedValues
-from coterie.node.pickled import DJANGO
+from coterie.node.pickle_policy import DJANGO
 
 
 class CoterieCache(BaseCache):

@@ -23,8 +23,8 @@ from limits.storage import SlidingWindowCounterSupport, Storage
 from coterie.adapters.shared_node import SharedNode, given_node, shared_node
 from coterie.crdt import PNCounter
 from coterie.node import BlockingNode, Limiter, NodeError
-from coterie.node.coordination.limits import KEY_MAX, PER_MAX, RATE_MAX
-from coterie.node.hosted.blocking import BlockingExactLimiter
+from coterie.node.coordination.rate_limiters import KEY_MAX, PER_MAX, RATE_MAX
+from coterie.node.threaded.blocking import BlockingExactLimiter
 
 STORAGE = "coterie://"
 EXACT = "coterie+exact://"

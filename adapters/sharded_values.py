@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from coterie.adapters.shared_node import shared_node
 
 if TYPE_CHECKING:
-    from coterie.node.hosted.blocking import BlockingShardedMap
+    from coterie.node.threaded.blocking import BlockingShardedMap
 
 TTL_MAX = 10 * 366 * 24 * 3600
 """That of `coterie.crdt.expiry`."""

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgpack
 
-from coterie.adapters.objects import ABSENT, Objects, Pickles
+from coterie.adapters.serialization import ABSENT, Objects, Pickles
 from coterie.adapters.sharded_values import ShardedValues
 from coterie.adapters.shared_node import pass_on, shared_node
 from coterie.agent.client import Client

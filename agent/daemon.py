@@ -22,23 +22,23 @@ from types import TracebackType
 
 import trio
 
-from coterie.agent import interfaces
+from coterie.agent import discovery_listeners as interfaces
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.access.tokens import TokenFile
-from coterie.agent.handlers import Handlers, missing
-from coterie.agent.interfaces import Interfaces
+from coterie.agent.command_handlers import Handlers, missing
+from coterie.agent.discovery_listeners import Interfaces
 from coterie.agent.process.listeners import Listeners, opened
 from coterie.agent.process.log_format import FORMATS, RECENT, JsonFormat
 from coterie.agent.process.log_stream import LogStream, PrintedLines
 from coterie.agent.process.memory import settle, share_heap
 from coterie.agent.process.reloading import Reloading
 from coterie.agent.process.signals import Signals, Terminal
-from coterie.agent.process.supervisor import Supervisor
+from coterie.agent.process.systemd import Supervisor
 from coterie.gossip import Address, MemberEvent, NameConflict
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.config import Config, HostName
 from coterie.node.errors import NodeClosed, NodeError, StartError, leaves
-from coterie.node.log_names import NAMES
+from coterie.node.log_prefix import NAMES
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader, Lagged
@@ -48,7 +48,7 @@ log = logging.getLogger("coterie")
 SERVER = ("starlette", "httptools", "h2")
 """Packages that an agent needs for its HTTP server, and a `Node` does not."""
 
-LATER = ("coterie.agent.grpc.calls", "coterie.node.discovery.probes", "h11")
+LATER = ("coterie.agent.grpc.dispatch", "coterie.node.discovery.check_runners", "h11")
 """What is otherwise imported when it is first used."""
 
 IMPORTING = trio.CapacityLimiter(1)

@@ -21,7 +21,7 @@ from coterie.bench.cluster import SIZE, kill_one, tell_all
 from coterie.bench.idle import watched
 from coterie.bench.measure import Figure, Progress
 from coterie.gossip import Address
-from coterie.gossip.wire.sealing import CALL
+from coterie.gossip.wire.envelope import CALL
 
 PROGRAM = Path(__file__).with_name("channel_program.py")
 

@@ -16,7 +16,7 @@ from typing import Any
 import trio
 
 from coterie.node import Config, Node
-from coterie.node.secret import new_secret
+from coterie.node.key_derivation import new_secret
 from coterie.sim import Simulation
 
 SIZES = (200, 1200)
@@ -62,9 +62,9 @@ def sealing(size: int) -> tuple[float, int]:
 def members() -> tuple[Callable[[bytes], bytes], Callable[[bytes], object]]:
     """How one member seals what it says to another, and how that one opens it."""
     try:
-        from coterie.gossip.channel.channel import Channel
+        from coterie.gossip.encryption.secure_channel import Channel
     except ImportError:  # release 0.2.0 seals everything with the secret
-        from coterie.gossip.wire.sealing import Sealer
+        from coterie.gossip.wire.envelope import Sealer
 
         sealer = Sealer(b"bench", os.urandom)
         return sealer.seal, sealer.open

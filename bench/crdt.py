@@ -15,9 +15,9 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
-from coterie.bench.asker import member
 from coterie.bench.libraries import Loro, Pair, Pycrdt, asked, turns
 from coterie.bench.measure import Beside, Figure, Prepare, Progress, Run, contest, in_turns, rates
+from coterie.bench.probe_load import member
 from coterie.crdt import Delta, LWWMap, ORSet, PNCounter
 from coterie.crdt.codec import encode
 from coterie.crdt.fragment import Fragment

@@ -15,10 +15,10 @@ from select import select
 from socket import AF_INET, SOCK_DGRAM, socket
 
 from coterie.bench.agents import WAIT_SECONDS_MAX, Agent, Agents
-from coterie.bench.asker import Asker
 from coterie.bench.measure import RUNS, Figure, Progress
+from coterie.bench.probe_load import Asker
 from coterie.gossip import Address
-from coterie.node.secret import cluster_key
+from coterie.node.key_derivation import cluster_key
 
 QUESTIONS = 10_000
 WINDOW = 64

@@ -12,11 +12,11 @@ from time import perf_counter
 
 from coterie.bench.measure import RUNS, Figure, Progress
 from coterie.gossip import Peer
-from coterie.gossip.channel.pairs import HINT_BYTES, Pair, Pairs
-from coterie.gossip.wire.sealing import HEAD_BYTES, NONCE_BYTES, PAIR, TAG_BYTES
+from coterie.gossip.encryption.sessions import HINT_BYTES, Pair, Pairs
+from coterie.gossip.wire.envelope import HEAD_BYTES, NONCE_BYTES, PAIR, TAG_BYTES
 from coterie.sim import Simulation
 from coterie.sim.invariants import Checkers
-from coterie.sim.invariants.sealing import SealingChecker as Wire
+from coterie.sim.invariants.encryption import SealingChecker as Wire
 from coterie.sim.plans.runner import play
 from coterie.sim.search.swarm import draw
 

@@ -28,7 +28,7 @@ from coterie.bench.store_members import SYNC_SECONDS_MAX, Member, Members, diges
 from coterie.crdt import LWWMap
 from coterie.node import EntryPut
 from coterie.sim import Simulation
-from coterie.sim.machine.trace import Kind, Record
+from coterie.sim.environment.trace import Kind, Record
 
 of = partial(Figure.of, "store")
 

@@ -17,8 +17,8 @@ from coterie import __version__
 from coterie.agent.client import AgentProblemError, AgentUnreachableError
 from coterie.cli import output
 from coterie.cli.output import complain, drop_output, refused
-from coterie.cli.verbs.common import UsageError
-from coterie.cli.verbs.parser import USAGE, WELCOME, meant, parser, words_of
+from coterie.cli.subcommands.common import UsageError
+from coterie.cli.subcommands.parser import USAGE, WELCOME, meant, parser, words_of
 from coterie.node.errors import ConfigError, DiskError, NodeError, NotYetError
 
 DONE, FAILED, UNREACHABLE = 0, 1, 3

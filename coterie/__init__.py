@@ -26,8 +26,8 @@ else:
         places = {
             "Node": "node.node",
             "Config": "node.config",
-            "AsyncioNode": "node.hosted.for_asyncio",
-            "BlockingNode": "node.hosted.blocking",
+            "AsyncioNode": "node.threaded.asyncio_node",
+            "BlockingNode": "node.threaded.blocking",
         }
         if name not in (*places, "crdt", "gossip", "node", "agent", "cli", "sim", "adapters"):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -16,12 +16,12 @@ other, `replicated.py` is what the types share; a type is one class of keys and 
 holds many named values for a node.
 """
 
+from coterie.crdt.accessors import NamedValues
 from coterie.crdt.clock import HybridClock
 from coterie.crdt.context import CausalContext, Dot
 from coterie.crdt.counter import BoundedCounter, GCounter, PNCounter
 from coterie.crdt.errors import CrdtError, InsufficientRights, OutOfRange, OverLimit
 from coterie.crdt.guarded import Guarded
-from coterie.crdt.named import NamedValues
 from coterie.crdt.ormap import ORMap
 from coterie.crdt.orset import EWFlag, ORSet
 from coterie.crdt.registers import LWWMap, LWWRegister, MVRegister

@@ -20,13 +20,13 @@ from heapq import merge
 from itertools import islice
 
 from .codec import encode
-from .comparison import Range
 from .context import CausalContext
 from .counter import PNCounter
 from .errors import CrdtError
 from .expiry import is_over
 from .fragment import NOTHING, Entry, Fragment, Mark, NewWrite, is_seen
 from .paths import require_type, walk
+from .range_sync import Range
 from .schema import TYPES
 from .store import Store
 from .store_format import INTERNAL, STORE, decode_fragment, parse_key

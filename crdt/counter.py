@@ -36,12 +36,12 @@ from collections.abc import Hashable, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-from .door import REFUSED, changes
 from .errors import CrdtError, InsufficientRights, OutOfRange
 from .fragment import Entry, Payload
 from .kernel import check_replica
 from .keys import after_prefix
 from .lanes import SEPARATOR
+from .mutation_lock import REFUSED, changes
 from .replicated import Delta, Replicated
 from .schema import Kind
 

@@ -45,7 +45,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Self
 
 from .clock import HybridClock
-from .comparison import Comparison
 from .context import NO_BASELINE, CausalContext, Dot, Span
 from .expiry import Ends
 from .fragment import (
@@ -65,10 +64,11 @@ from .fragment import (
     renamed,
     union,
 )
+from .key_index import KeyOrder
 from .keys import after_prefix
 from .lanes import LaneWriter
-from .order import KeyOrder
 from .paths import walk
+from .range_sync import Comparison
 from .schema import Kind
 
 _FAST_UNTIL = 2**62

@@ -2,8 +2,8 @@
 
 A *lane* is the exclusive right to write one part in every `PNCounter`. Each start of a node is a
 new replica, so parts that were named after replicas would pile up. A lane instead passes from one
-process to the next, which continues its totals. `coterie.gossip.data.lanes` decides which process
-owns a lane.
+process to the next, which continues its totals. `coterie.gossip.replication.lanes` decides which
+process owns a lane.
 
 A part that was reset completely is never continued, because its owner may have collected it. The
 next increment starts a part under a key that was never used: `LANE/REPLICA.NUMBER`, or

@@ -14,11 +14,11 @@ from itertools import islice
 from sortedcontainers import SortedSet
 
 from .codec import pack_small
-from .comparison import Comparison, Range, RangeContext
 from .context import MAX_COUNTER, CausalContext, Dot
 from .expiry import is_over, lasting
 from .fragment import NO_MARK, Entry, Fragment, Write, dots, is_seen, union
 from .kernel import Kernel
+from .range_sync import Comparison, Range, RangeContext
 from .replicated import stamps
 from .values import ENDING, REMOVED, pack
 

@@ -15,8 +15,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, ClassVar, TypeVar
 
 from .counter import PNCounter
-from .door import changes
 from .keys import close, decode_key, encode_key
+from .mutation_lock import changes
 from .orset import EWFlag, ORSet
 from .paths import check, leaf_type, require_type, section, sections
 from .registers import LWWRegister, MVRegister

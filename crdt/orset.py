@@ -13,11 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from .door import changes
 from .errors import CrdtError
 from .expiry import latest
 from .fragment import Payload
 from .keys import after_prefix
+from .mutation_lock import changes
 from .replicated import Delta, Replicated
 from .schema import Kind
 from .values import DELETED, END_BYTES, Timed, Value, check_element, element_to_key, key_to_element

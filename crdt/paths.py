@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from .errors import CrdtError
+from .key_index import KeyOrder
 from .keys import after_prefix, close, decode_key, encode_key, split
-from .order import KeyOrder
 from .schema import TYPES, Kind
 
 MAX_PATH_BYTES = 16 * 1024

@@ -20,11 +20,11 @@ from heapq import nsmallest
 from operator import length_hint
 
 from .clock import MAX_TIMESTAMP
-from .door import changes
 from .errors import CrdtError
 from .expiry import end_of, is_over, latest
 from .fragment import Payload
 from .keys import MAX_KEY_BYTES, after_prefix, decode_key, encode_key
+from .mutation_lock import changes
 from .replicated import Delta, Replicated
 from .schema import Kind
 from .values import (

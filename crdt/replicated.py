@@ -15,12 +15,12 @@ from typing import Any, Self, TypeGuard
 from .clock import HybridClock
 from .codec import decode, encode, encode_write
 from .context import CausalContext
-from .door import Door, changes
 from .errors import CrdtError
 from .expiry import end_of
 from .fragment import Entry, Event, Fragment, Mark, NewWrite, Payload, dots, join_fragments
 from .kernel import Kernel
 from .keys import after_prefix
+from .mutation_lock import Door, changes
 from .paths import require_type
 from .schema import TYPES, Leaves
 from .values import Timed

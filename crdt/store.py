@@ -28,10 +28,8 @@ from typing import Self, TypeVar
 from .batch import EVENTS_MAX, MESSAGE_BYTES_MAX, Attempt, Batches, Block, Missing, needed
 from .clock import MAX_TIMESTAMP, HybridClock
 from .codec import baseline_of, encode, pack_small
-from .comparison import Comparison, RangeContext
 from .context import NO_BASELINE, Baseline, CausalContext, Span
 from .counter import BoundedCounter, PNCounter
-from .door import AT_ONCE, REFUSED, Door, changes
 from .errors import CrdtError
 from .expiry import TENTH, lasting
 from .fragment import (
@@ -52,12 +50,13 @@ from .fragment import (
     union,
 )
 from .kernel import Change, Kernel
+from .key_index import KeyOrder
 from .keys import after_prefix, close, decode_key, encode_key, escape
 from .lanes import lane_of
 from .leaf_hashes import Comparer, LeafHashes
-from .limits import Limits
-from .order import KeyOrder
+from .mutation_lock import AT_ONCE, REFUSED, Door, changes
 from .paths import require_type, section, sections, walk
+from .range_sync import Comparison, RangeContext
 from .replicated import Replicated, stamps
 from .schema import TYPES
 from .store_format import (
@@ -82,6 +81,7 @@ from .store_format import (
     read_records,
 )
 from .values import REMOVED, Ended
+from .write_limits import Limits
 
 __all__ = ["INTERNAL", "Store", "parse_key"]
 

@@ -12,12 +12,12 @@ from typing import Any
 
 from .batch import EVENTS_MAX
 from .codec import FORMAT, decode, encode, require, require_ints, unpack_payloads
-from .comparison import RangeContext
 from .context import NO_BASELINE, Baseline, CausalContext, Dot, Span
 from .errors import CrdtError
 from .fragment import NOTHING, Entry, Fragment, Payload, is_seen, union
 from .keys import close, decode_key, split
 from .paths import check, leaf_type, walk
+from .range_sync import RangeContext
 from .replicated import Replicated
 from .schema import TYPES, Kind, Leaves
 from .values import REMOVED, pack, unpack, unpack_all

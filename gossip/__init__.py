@@ -47,10 +47,10 @@ from coterie.gossip.effects import (
 )
 from coterie.gossip.member import Address, Member
 from coterie.gossip.members.suspicion import Case
+from coterie.gossip.messaging.broadcasts import TooManyEvents
 from coterie.gossip.peer import Peer
 from coterie.gossip.statistics import Statistics
 from coterie.gossip.timing import Timing
-from coterie.gossip.users.broadcasts import TooManyEvents
 from coterie.gossip.wire.query_filter import Where, where
 
 __all__ = [

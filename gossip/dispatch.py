@@ -9,26 +9,27 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from .admission import Admissions
-from .channel.keys import Keys
-from .common_clock import CommonClock, Reading
-from .coordination.quotas import Quotas
-from .coordination.shares import Shares
-from .copies import Copies
-from .data.replication import Replication
+from .auto_naming import TELL_AFTER, SpareNames
+from .clone_detection import Copies
+from .cluster_clock import CommonClock, Reading
+from .coordination.quota_borrowing import Shares
+from .coordination.quota_grants import Quotas
+from .encryption.keyring_sync import Keys
 from .leave import Leave
 from .member import ALIVE, LEFT, Address, Claim, Recipient, is_copied
+from .members.address_discovery import Roaming
 from .members.anti_entropy import AntiEntropy
 from .members.membership import MAX_MEMBERS
 from .members.reconnect import Reconnect
-from .members.roaming import Roaming
 from .members.tag_sync import TagSync
+from .peer_context import Shared
 from .probing.coordinate_client import CoordinateClient
 from .probing.prober import Prober
 from .rate_limit import RateLimiter
-from .shared import Shared
-from .spare_names import TELL_AFTER, SpareNames
+from .readiness import Admissions
+from .replication.push_pull import Replication
 from .wire.claims import encode_claim
+from .wire.envelope import Dropped
 from .wire.messages import (
     Ack,
     Admission,
@@ -66,7 +67,6 @@ from .wire.messages import (
     encode_claims,
     new_ack,
 )
-from .wire.sealing import Dropped
 from .wire.user_messages import UserMessage
 
 _UNDISPUTED = (ALIVE, LEFT)

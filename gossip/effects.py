@@ -121,7 +121,7 @@ class QuorumView:
 
 @dataclass(frozen=True, slots=True)
 class Readiness:
-    """Whether a member that has started can be relied on; see `gossip/admission.py`."""
+    """Whether a member that has started can be relied on; see `gossip/readiness.py`."""
 
     ready: bool
     reason: str

@@ -15,14 +15,14 @@ from collections.abc import Callable
 
 from coterie.crdt import Store
 
-from .data.replication import Replication
-from .data.succession import Succession
 from .member import Claim, State
 from .members.reconnect import Reconnect
+from .messaging.broadcasts import Broadcasts
+from .peer_context import Shared
 from .probing.prober import Prober
-from .shared import Shared
+from .replication.push_pull import Replication
+from .replication.succession import Succession
 from .timing import MILLISECOND
-from .users.broadcasts import Broadcasts
 from .wire.claims import encode_claim
 from .wire.messages import encode_claims
 

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .channel.channel import Channel
-from .channel.pairs import INTRODUCED_BYTES, Pair
-from .data.chunks import Chunks
+from .chunking import Chunks
 from .effects import Effect, transmit
+from .encryption.secure_channel import Channel
+from .encryption.sessions import INTRODUCED_BYTES, Pair
 from .member import Address, Claim, Destination, Recipient, State, public_key
 from .members.membership import Membership
+from .messaging.transmit_queue import TransmitQueue
 from .timers import Timers
 from .timing import Timing
-from .users.transmit_queue import TransmitQueue
 from .wire.claims import encode_claim
+from .wire.envelope import MAX_PLAIN
 from .wire.messages import (
     CLAIMS_MAX,
     RECIPIENT_BYTES,
@@ -29,7 +30,6 @@ from .wire.messages import (
     encode_sender,
     encode_table,
 )
-from .wire.sealing import MAX_PLAIN
 
 ARRAY_BYTES = 3 + RECIPIENT_BYTES
 """The most bytes around all frames of a datagram, beside those that name the sender."""

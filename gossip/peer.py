@@ -18,28 +18,19 @@ from typing import TypeVar
 from coterie.crdt import CausalContext, HybridClock, NamedValues, Replicated, Store
 from coterie.crdt.store import INTERNAL
 
-from .admission import Admissions
-from .channel.channel import Channel
-from .channel.keys import Keys
-from .channel.pairs import Pair
-from .common_clock import CommonClock
+from .auto_naming import TELL_AFTER, SpareNames, free_name
+from .clone_detection import Copies
+from .cluster_clock import CommonClock
 from .coordinates import Coordinate, Vivaldi
-from .coordination.counts import Counts
 from .coordination.elections import Elections
 from .coordination.invalidations import Invalidations
 from .coordination.ownership import Ownership
 from .coordination.presence import Presences
-from .coordination.quotas import Quotas
+from .coordination.quota_borrowing import Shares
+from .coordination.quota_grants import Quotas
+from .coordination.rate_counters import Counts
 from .coordination.services import Services
-from .coordination.shares import Shares
-from .copies import Copies
-from .data.absences import Absences
-from .data.endings import Endings
-from .data.lanes import Lanes
-from .data.replication import Replication
-from .data.rights import PAUSE, Rights
-from .data.succession import Succession
-from .data.whole_states import WholeState
+from .decrypt_failures import Source, Unopened
 from .dispatch import Dispatcher, introductions
 from .effects import (
     Effect,
@@ -54,10 +45,13 @@ from .effects import (
     Readiness,
     transmit,
 )
+from .encryption.keyring_sync import Keys
+from .encryption.secure_channel import Channel
+from .encryption.sessions import Pair
+from .hooks import Listener, Machine, Work
 from .identity import Identity, member_id
 from .internal_maps import InternalMaps
 from .leave import Leave
-from .listener import Listener, Machine, Work
 from .member import (
     DURABLE,
     OLDEST,
@@ -76,34 +70,39 @@ from .member import (
     public_key,
     replica_name,
 )
+from .members.address_discovery import AddressFrom, Roaming
 from .members.anti_entropy import AntiEntropy
 from .members.dissemination import Dissemination
 from .members.membership import Membership
 from .members.quorum import Expected, Quorum
 from .members.reconnect import CommonPorts, Reconnect
-from .members.roaming import AddressFrom, Roaming
 from .members.suspicion import Case
 from .members.tag_sync import TagSync, encoded
+from .messaging.api import Messaging
+from .operator_warnings import Troubles
 from .outbox import Outbox
+from .peer_context import Shared
 from .persistence import Persistence
 from .probing.coordinate_client import CoordinateClient
+from .probing.port_unreachable import Refusals
 from .probing.prober import Prober
-from .probing.refusals import Refusals
 from .random_streams import RandomStreams
 from .rate_limit import RateLimiter
+from .readiness import Admissions
+from .replication.absences import Absences
+from .replication.counter_rights import PAUSE, Rights
+from .replication.expiry import Endings
+from .replication.lanes import Lanes
+from .replication.push_pull import Replication
+from .replication.restore import WholeState
+from .replication.succession import Succession
+from .sharding.coordinator import Requests
 from .sharding.placement import Placement
-from .sharding.requests import Requests
-from .sharding.shards import Shards
-from .shared import Shared
-from .spare_names import TELL_AFTER, SpareNames, free_name
+from .sharding.rebalancing import Shards
 from .statistics import Histogram, Statistics
 from .timers import Timers
 from .timing import SECOND, Timing
-from .troubles import Troubles
-from .unopened import Source, Unopened
-from .users.messaging import Messaging
-from .wire.messages import Join, Opened, decode_datagram, number_of
-from .wire.sealing import (
+from .wire.envelope import (
     CALL,
     INTRODUCTION,
     MAX_DATAGRAM,
@@ -115,6 +114,7 @@ from .wire.sealing import (
     decode_notice,
     encode_notice,
 )
+from .wire.messages import Join, Opened, decode_datagram, number_of
 from .wire.version_1 import VERSION_1, Version1, is_notice
 
 T = TypeVar("T", bound=Replicated)
@@ -908,7 +908,7 @@ class Peer(NamedValues, Messaging):
 
     @property
     def readiness(self) -> Readiness:
-        """Whether this member can be relied on: see `gossip/admission.py`."""
+        """Whether this member can be relied on: see `gossip/readiness.py`."""
         readiness = self._shared.readiness
         if readiness.ready and not self.shards.have_copies():
             return Readiness(ready=False, reason="shards lack copies")

@@ -15,7 +15,7 @@ from .identity import SEED_BYTES
 from .member import Address, Claim, Recipient, State, is_name
 from .members.membership import EPOCH_MAX, MAX_MEMBERS
 from .wire.claims import decode_claim, encode_claim
-from .wire.sealing import Dropped
+from .wire.envelope import Dropped
 
 _IDENTITY, _EPOCH, _MEMBER, _DATA, _NAME, _REPLICA = b"i", b"e", b"m", b"d", b"n", b"w"
 _CLAIM, _FAILURE, _KEYRING, _SHARD = b"c", b"f", b"k", b"h"

@@ -15,8 +15,8 @@ from types import TracebackType
 from typing import Any
 
 from coterie.crdt import Store
-from coterie.crdt.door import REFUSED, changes
-from coterie.node.door import Door, SharedDoor, uninterrupted
+from coterie.crdt.mutation_lock import REFUSED, changes
+from coterie.node.node_lock import Door, SharedDoor, uninterrupted
 
 
 @uninterrupted

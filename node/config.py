@@ -25,7 +25,8 @@ from typing import Any, Self
 
 from coterie.crdt.paths import MAX_PATH_BYTES
 from coterie.crdt.values import MAX_VALUE_BYTES
-from coterie.gossip import Address, spare_names
+from coterie.gossip import Address
+from coterie.gossip import auto_naming as spare_names
 from coterie.gossip.coordination.ownership import WEIGHT_MAX
 from coterie.gossip.member import MAX_NAME_BYTES, MAX_TAGS, MAX_TAGS_BYTES, is_name, tags_fit
 from coterie.gossip.members.membership import MAX_MEMBERS
@@ -34,10 +35,10 @@ from coterie.gossip.wire.user_messages import MAX_TOPIC_BYTES, is_topic
 from coterie.node.durations import NS
 from coterie.node.durations import seconds as length_of
 from coterie.node.errors import ConfigError, NoSettingError, NotYetError
-from coterie.node.log_names import log
+from coterie.node.json_values import printable
+from coterie.node.log_prefix import log
 from coterie.node.network import addresses
 from coterie.node.network.udp import is_loopback, is_number, is_scoped
-from coterie.node.plain import printable
 from coterie.node.service_definitions import checked as checked_tables
 
 SECRET_FILE_BYTES_MAX = 65536
@@ -241,7 +242,7 @@ class Config:
 
     on_query: Mapping[str, str] = field(default_factory=dict)
     """Commands with which an agent answers queries, by topic; an embedded node uses `Node.answer`.
-    Each is split into words as by a shell, and run without one: see `agent/handlers.py`."""
+    Each is split into words as by a shell, and run without one: see `agent/command_handlers.py`."""
 
     on_event: Mapping[str, str] = field(default_factory=dict)
     """Commands that an agent runs for events, likewise."""
@@ -788,7 +789,7 @@ def read_secret(path: object, field: str = "secret_file") -> bytes:
         with Path(path).open("rb") as file:
             content = file.read(SECRET_FILE_BYTES_MAX + 1)
     except (OSError, ValueError) as error:
-        from coterie.node.secret import as_key  # slow to import, and needed for this mistake alone
+        from coterie.node.key_derivation import as_key
 
         if as_key(str(path).encode()) is not None:
             remedy = f"coterie keygen > secret, then --{field.replace('_', '-')} secret"

@@ -23,13 +23,13 @@ import trio
 
 from coterie.gossip import Address, Effect, Peer, Persist, Transmit
 from coterie.gossip.effects import CallAgain
-from coterie.node.door import Door, uninterrupted
 from coterie.node.durations import NS
-from coterie.node.fresh_ports import FreshPorts
-from coterie.node.machine import Machine, Socket
+from coterie.node.join_port_rotation import FreshPorts
 from coterie.node.network.error_queue import name_of
 from coterie.node.network.udp import is_loopback
+from coterie.node.node_lock import Door, uninterrupted
 from coterie.node.storage.disk import Disk
+from coterie.node.system import Machine, Socket
 
 log = logging.getLogger("coterie")
 

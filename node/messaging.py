@@ -21,9 +21,9 @@ from weakref import WeakSet, ref
 import trio
 
 from coterie import gossip
-from coterie.node.door import uninterrupted
 from coterie.node.durations import NS, check_timeout
 from coterie.node.errors import NodeBusy, NodeClosed
+from coterie.node.node_lock import uninterrupted
 from coterie.node.subscriptions import EventReader, Nothing, Reader
 
 log = logging.getLogger("coterie")

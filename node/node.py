@@ -27,30 +27,34 @@ import trio
 
 from coterie import gossip
 from coterie.crdt import CausalContext, CrdtError, Guarded, NamedValues, Replicated
-from coterie.crdt.door import changes
 from coterie.crdt.erasure import keys_of, mark, remove_counter_tombstones
 from coterie.crdt.expiry import TTL_MAX
+from coterie.crdt.mutation_lock import changes
 from coterie.crdt.store import DROPPED
-from coterie.gossip.data.lanes import LANE_TIMEOUT
 from coterie.gossip.effects import Readiness, Trouble
+from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.gossip.members.reconnect import CommonPorts
-from coterie.gossip.members.roaming import AddressFrom
-from coterie.gossip.sharding.shards import ShardsView
+from coterie.gossip.replication.lanes import LANE_TIMEOUT
+from coterie.gossip.sharding.rebalancing import ShardsView
 from coterie.node.batches import Batch
 from coterie.node.config import Config, HostName, checked_config, place_of
 from coterie.node.coordination.cache import Cache, CachedValues
 from coterie.node.coordination.leadership import Term, leadership
-from coterie.node.coordination.limits import ExactLimiter, Limiter
-from coterie.node.coordination.limits_in_use import LIMITS, LimitsInUse
+from coterie.node.coordination.limiter_stats import LIMITS, LimitsInUse
 from coterie.node.coordination.ownership import OwnerReader, choice
 from coterie.node.coordination.presence import Presence
+from coterie.node.coordination.rate_limiters import ExactLimiter, Limiter
 from coterie.node.coordination.sharded import ShardedMap
-from coterie.node.diagnosis.vitals import VITALS, vitals
-from coterie.node.diagnostics import REACH, case_object, gather_reachability, unreached_payload
+from coterie.node.diagnosis.process_stats import VITALS, vitals
+from coterie.node.diagnosis.reachability import (
+    REACH,
+    case_object,
+    gather_reachability,
+    unreached_payload,
+)
 from coterie.node.discovery.checks import Checks
 from coterie.node.discovery.instances import Instance, Lists, Picks
 from coterie.node.discovery.registry import Services
-from coterie.node.door import Door, ValueClosed, reads, uninterrupted
 from coterie.node.driver import Driver, clock
 from coterie.node.durations import NS, check_timeout
 from coterie.node.errors import (
@@ -61,23 +65,24 @@ from coterie.node.errors import (
     SyncTimeout,
     ungrouped,
 )
-from coterie.node.keys import CONFIRMED, Keys
-from coterie.node.machine import Machine, Socket, machine_of, no_garbage
+from coterie.node.key_derivation import as_key, cluster_key
+from coterie.node.keyring import CONFIRMED, Keys
+from coterie.node.local_group.group import Group
+from coterie.node.local_group.well_known_port import CommonPort, common_ports
 from coterie.node.messaging import Answerer, Answers, BroadcastReader, Messaging, Selection
 from coterie.node.network.addresses import text_of
 from coterie.node.network.seeds import Found, Seeds
 from coterie.node.network.udp import is_loopback
-from coterie.node.processes.common_port import CommonPort, common_ports
-from coterie.node.processes.group import Group
-from coterie.node.secret import as_key, cluster_key
+from coterie.node.node_lock import Door, ValueClosed, reads, uninterrupted
 from coterie.node.storage import backup
 from coterie.node.storage.backup import Restored
+from coterie.node.storage.capacity import limits_of
 from coterie.node.storage.disk import Disk
 from coterie.node.storage.erasure import ERASED, Erasure, is_gone
-from coterie.node.storage.fullness import limits_of
 from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watcher, Watchers
+from coterie.node.system import Machine, Socket, machine_of, no_garbage
 from coterie.node.tags import Tags
-from coterie.node.troubles import conflict, hint, sentence
+from coterie.node.warning_messages import conflict, hint, sentence
 
 log = logging.getLogger("coterie")
 

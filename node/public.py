@@ -21,12 +21,12 @@ from coterie.gossip import where as where
 from coterie.node.config import Config as Config
 from coterie.node.coordination.cache import Cache as Cache
 from coterie.node.coordination.leadership import Term as Term
-from coterie.node.coordination.limits import ExactLimiter as ExactLimiter
-from coterie.node.coordination.limits import Limiter as Limiter
 from coterie.node.coordination.ownership import OwnerChanged as OwnerChanged
 from coterie.node.coordination.presence import Arrived as Arrived
 from coterie.node.coordination.presence import Departed as Departed
 from coterie.node.coordination.presence import Presence as Presence
+from coterie.node.coordination.rate_limiters import ExactLimiter as ExactLimiter
+from coterie.node.coordination.rate_limiters import Limiter as Limiter
 from coterie.node.coordination.sharded import ShardedMap as ShardedMap
 from coterie.node.discovery.instances import CheckState as CheckState
 from coterie.node.discovery.instances import Instance as Instance
@@ -43,8 +43,6 @@ from coterie.node.errors import NodeClosed as NodeClosed
 from coterie.node.errors import NodeError as NodeError
 from coterie.node.errors import StartError as StartError
 from coterie.node.errors import SyncTimeout as SyncTimeout
-from coterie.node.hosted.blocking import BlockingNode as BlockingNode
-from coterie.node.hosted.for_asyncio import AsyncioNode as AsyncioNode
 from coterie.node.messaging import Answers as Answers
 from coterie.node.messaging import BroadcastReader as BroadcastReader
 from coterie.node.messaging import Question as Question
@@ -58,3 +56,5 @@ from coterie.node.subscriptions import EntryPut as EntryPut
 from coterie.node.subscriptions import Lagged as Lagged
 from coterie.node.subscriptions import Snapshot as Snapshot
 from coterie.node.subscriptions import ValueChanged as ValueChanged
+from coterie.node.threaded.asyncio_node import AsyncioNode as AsyncioNode
+from coterie.node.threaded.blocking import BlockingNode as BlockingNode

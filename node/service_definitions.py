@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from coterie.gossip.coordination.services import Record
 from coterie.node.durations import NS, seconds_in_go
 from coterie.node.errors import ConfigError
-from coterie.node.passwords import without_logins
+from coterie.node.redaction import without_logins
 
 STATUSES = ("passing", "warning", "critical")
 """The states of a check, the best first."""

@@ -24,8 +24,8 @@ from coterie.crdt.keys import decode_key
 from coterie.crdt.store import INTERNAL, parse_key
 from coterie.crdt.values import DELETED, key_to_element
 from coterie.gossip import QuorumView, UserEvent
-from coterie.node.door import Door, uninterrupted
 from coterie.node.errors import NodeClosed
+from coterie.node.node_lock import Door, uninterrupted
 
 PENDING = 4096
 """Changed keys, or events, that are kept for a slow reader; beyond that it lags."""

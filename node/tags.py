@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any
 
-from coterie.crdt.door import changes
+from coterie.crdt.mutation_lock import changes
 from coterie.node.config import checked_tags
-from coterie.node.door import Door, reads
+from coterie.node.node_lock import Door, reads
 
 
 class Tags(MutableMapping[str, str]):

@@ -44,14 +44,14 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from coterie.sim.environment.network import Faults
     from coterie.sim.errors import InvariantViolation, SimError, SimTimeout
-    from coterie.sim.handle import Handle
-    from coterie.sim.machine.network import Faults
+    from coterie.sim.node_handle import Handle
     from coterie.sim.simulation import Simulation
 
 __all__ = ["Faults", "Handle", "InvariantViolation", "SimError", "SimTimeout", "Simulation"]
 
-HOMES = {"Faults": "machine.network", "Handle": "handle", "Simulation": "simulation"}
+HOMES = {"Faults": "environment.network", "Handle": "node_handle", "Simulation": "simulation"}
 
 
 def __getattr__(name: str) -> Any:

@@ -27,15 +27,15 @@ from coterie.gossip import (
     UserEffect,
 )
 from coterie.gossip.effects import Trouble
+from coterie.sim.environment.disk import DiskFault
+from coterie.sim.environment.event_queue import SECOND, EventQueue, nanoseconds
+from coterie.sim.environment.host import Host, known_by_heart
+from coterie.sim.environment.network import QUOTED, Faults, Network
+from coterie.sim.environment.random_streams import derived
+from coterie.sim.environment.trace import NOBODY, Kind, Trace
+from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import SimError
 from coterie.sim.invariants import WAKES_MAX, Checkers
-from coterie.sim.machine.disk import DiskFault
-from coterie.sim.machine.event_queue import SECOND, EventQueue, nanoseconds
-from coterie.sim.machine.host import Host, known_by_heart
-from coterie.sim.machine.network import QUOTED, Faults, Network
-from coterie.sim.machine.random_streams import derived
-from coterie.sim.machine.trace import NOBODY, Kind, Trace
-from coterie.sim.machine.wiretap import Wiretap
 
 FIRST = "first"
 """The name of the secret in the settings of all nodes."""

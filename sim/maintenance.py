@@ -9,8 +9,8 @@ from coterie.crdt.backup import Backup, Undelete, ranges
 from coterie.crdt.erasure import keys_of, mark
 from coterie.crdt.keys import encode_key
 from coterie.crdt.paths import section
-from coterie.sim.handle import Handle
-from coterie.sim.machine.event_queue import nanoseconds
+from coterie.sim.environment.event_queue import nanoseconds
+from coterie.sim.node_handle import Handle
 
 
 def erase(node: Handle, name: str, key: str | None) -> bool:

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from itertools import count
 
+from coterie.sim.environment.host import named
 from coterie.sim.errors import SimError
-from coterie.sim.machine.host import named
 
 Grudge = Mapping[str, Collection[str]]
 """For each sender, the nodes that it does not reach."""

@@ -9,15 +9,15 @@ from typing import Any, Protocol, TypeVar
 
 from coterie.gossip import MemberEvent, Timing
 from coterie.sim.driver import Driver
+from coterie.sim.environment.disk import Snapshot
+from coterie.sim.environment.event_queue import SECOND, nanoseconds
+from coterie.sim.environment.host import how_many, named
+from coterie.sim.environment.network import Faults, Network
+from coterie.sim.environment.trace import NOBODY, Kind, Record, Trace
+from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import InvariantViolation, SimError, SimTimeout
-from coterie.sim.handle import Handle
 from coterie.sim.invariants import Broken, Invariant, StuckError
-from coterie.sim.machine.disk import Snapshot
-from coterie.sim.machine.event_queue import SECOND, nanoseconds
-from coterie.sim.machine.host import how_many, named
-from coterie.sim.machine.network import Faults, Network
-from coterie.sim.machine.trace import NOBODY, Kind, Record, Trace
-from coterie.sim.machine.wiretap import Wiretap
+from coterie.sim.node_handle import Handle
 from coterie.sim.partitions import Cut, Grudge, cut_name, grouped, severed
 
 LOOK = SECOND // 20

@@ -40,14 +40,14 @@ FOLDERS = {
     "wire": frozenset[str](),
     "members": frozenset({"wire"}),
     "probing": frozenset({"wire", "members"}),
-    "data": frozenset({"wire", "members"}),
-    "users": frozenset({"wire", "members"}),
+    "replication": frozenset({"wire", "members"}),
+    "messaging": frozenset({"wire", "members"}),
     "coordination": frozenset({"wire", "members"}),
 }
 # Whole nodes on a simulated network: the one place of `sim` that knows `node`.
 LAYER_EXCEPTIONS = frozenset({("sim/app/", "node")})
 
-# They use no private member of the others; `node/inner.py` has what they need of a node.
+# They use no private member of the others; `node/internal_api.py` has what they need of a node.
 OUTER = ("agent/", "cli/", "adapters/", "bench/", "sim/app/")
 # It measures the simulator without the parts that it takes out there.
 OUTER_EXCEPTIONS = frozenset({"bench/sim.py"})
@@ -64,7 +64,7 @@ PURE_MODULES = frozenset(
 # parameter `now`. The protocol hands its own clock in; only users of bare values get this one.
 # A value that is used alone may be changed by several threads.
 PURE_EXCEPTIONS = frozenset(
-    {("crdt/clock.py", "time", "time_ns"), ("crdt/door.py", "threading", "RLock")}
+    {("crdt/clock.py", "time", "time_ns"), ("crdt/mutation_lock.py", "threading", "RLock")}
 )
 # What draws on the system's randomness inside PyNaCl: keys and nonces come from `entropy`.
 DRAWS_ENTROPY = frozenset(

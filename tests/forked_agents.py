@@ -1,7 +1,7 @@
 """Agents that are forked from a process which has imported all that they need.
 
 A start takes an agent half a second of processor time for imports, and the tests start hundreds.
-From there on it is as in `cli/tethered.py`. Tests of the start itself call the command.
+From there on it is as in `cli/child_agent.py`. Tests of the start itself call the command.
 """
 
 import atexit
@@ -22,7 +22,7 @@ SUBREAPER = 36
 
 SERVER = """
 import json, os, runpy, socket, sys
-import coterie.cli.tethered
+import coterie.cli.child_agent
 from coterie.agent.daemon import import_server
 import_server()
 requests = socket.socket(fileno=int(sys.argv[1]))
@@ -48,8 +48,8 @@ while True:
     os.environ.update(asked["env"])
     os.chdir(asked["cwd"])
     sys.argv[1:] = asked["options"]
-    del sys.modules["coterie.cli.tethered"]
-    runpy.run_module("coterie.cli.tethered", run_name="__main__", alter_sys=True)
+    del sys.modules["coterie.cli.child_agent"]
+    runpy.run_module("coterie.cli.child_agent", run_name="__main__", alter_sys=True)
 """
 
 

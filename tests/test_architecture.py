@@ -79,7 +79,11 @@ def judge(root: Path, **sources: str) -> list[str]:
             "from coterie.gossip.members import membership",
             "wire must not import",
         ),
-        ("gossip__users__queries", "import coterie.gossip.data.chunks", "users must not import"),
+        (
+            "gossip__messaging__queries",
+            "import coterie.gossip.replication",
+            "messaging must not import",
+        ),
         ("gossip__peer", "import coterie.gossip.peer", "import cycle: gossip.peer <- gossip.peer"),
     ],
 )
@@ -95,8 +99,8 @@ def test_a_violation_is_reported(tmp_path: Path, module: str, source: str, sente
         ("gossip__peer", "from random import Random\nfrom coterie.crdt import ORSet\nRandom(7)"),
         ("gossip__channel", "from nacl.bindings import crypto_scalarmult"),
         (
-            "gossip__users__queries",
-            "from coterie.gossip.members.membership import x\nfrom .repair import y",
+            "gossip__messaging__queries",
+            "from coterie.gossip.members.membership import x\nfrom .gap_repair import y",
         ),
         (
             "gossip__wire__fields",

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import trio
 
 from coterie.agent.auditing.hash_chain import ChainFile, Link
-from coterie.agent.auditing.reading import LAST, noted, salts_of
+from coterie.agent.auditing.inspection import LAST, noted, salts_of
 from coterie.agent.auditing.salts import Salts
 from coterie.node.errors import StartError
 

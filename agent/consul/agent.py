@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any
 
 from coterie import __version__
-from coterie.agent.consul import rows
-from coterie.agent.consul.answers import Found, topic_of
+from coterie.agent.consul import serializers as rows
+from coterie.agent.consul.blocking_queries import Found, topic_of
 from coterie.agent.consul.catalog import selected
-from coterie.agent.consul.questions import (
+from coterie.agent.consul.endpoints import (
     NO_MESH,
     TRUTHS,
     About,

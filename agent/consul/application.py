@@ -17,10 +17,10 @@ import trio
 from starlette.types import Receive, Scope, Send
 
 from coterie.agent.access.certificates import Certificates
+from coterie.agent.access.origin_checks import refusal
 from coterie.agent.access.tokens import Token, TokenFile
-from coterie.agent.access.web_pages import refusal
 from coterie.agent.consul.agent import LocalAgent
-from coterie.agent.consul.answers import (
+from coterie.agent.consul.blocking_queries import (
     JSON,
     AnswerCache,
     Changes,
@@ -31,8 +31,7 @@ from coterie.agent.consul.answers import (
     topic_of,
 )
 from coterie.agent.consul.catalog import Catalog
-from coterie.agent.consul.keys import Events, Keys
-from coterie.agent.consul.questions import (
+from coterie.agent.consul.endpoints import (
     ConsulQuestion,
     Endpoint,
     Refused,
@@ -40,11 +39,12 @@ from coterie.agent.consul.questions import (
     Response,
     Routes,
 )
+from coterie.agent.consul.kv import Events, Keys
 from coterie.agent.http.requests.bodies import too_large, whole_body
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.server.connections import IDLE_SECONDS, ListenerOptions, Server
 from coterie.gossip import MemberUpdated
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.errors import NodeError
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node

@@ -8,13 +8,13 @@ from typing import Any
 
 import trio
 
-from coterie.agent.consul import rows
-from coterie.agent.consul.answers import Found, topic_of
+from coterie.agent.consul import serializers as rows
+from coterie.agent.consul.blocking_queries import Found, topic_of
+from coterie.agent.consul.endpoints import ConsulQuestion, Endpoint, Endpoints, Refused, always
 from coterie.agent.consul.filters import FilterError, selector
-from coterie.agent.consul.questions import ConsulQuestion, Endpoint, Endpoints, Refused, always
-from coterie.agent.consul.rows import Row
+from coterie.agent.consul.serializers import Row
 from coterie.gossip import Member
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.discovery.instances import Instance
 from coterie.node.node import Node
 

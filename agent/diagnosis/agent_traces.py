@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import SpanKind, StatusCode
 
-from coterie.agent.handlers import Handlers
+from coterie.agent.command_handlers import Handlers
 from coterie.node.commands.command_runs import Run
 from coterie.node.diagnosis.tracing import tracer
 

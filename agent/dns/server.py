@@ -10,9 +10,9 @@ from contextlib import suppress
 
 import trio
 
-from coterie.agent.dns.answers import Responder
+from coterie.agent.dns.responder import Responder
 from coterie.agent.dns.zone import Zone
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.node import Node
 
 log = logging.getLogger("coterie.dns")

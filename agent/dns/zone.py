@@ -26,7 +26,7 @@ from dns.rdata import Rdata, get_rdata_class
 from dns.rdataclass import IN
 from dns.rdatatype import RdataType
 
-from coterie.agent.consul.rows import WARNING_WEIGHT, runs
+from coterie.agent.consul.serializers import WARNING_WEIGHT, runs
 from coterie.gossip import Member
 from coterie.node.discovery.instances import Instance
 from coterie.node.node import Node

@@ -10,11 +10,11 @@ from typing import Any
 import trio
 
 from coterie.agent.grpc.framing import Failure, Status, refusals
-from coterie.agent.grpc.reading import Messages, ServiceCalls, timeout, told
+from coterie.agent.grpc.streaming import Messages, ServiceCalls, timeout, told
 from coterie.agent.grpc.values import from_message, to_message, v1
 from coterie.agent.http.requests import streams
 from coterie.gossip import Member, MemberEvent, NameConflict, UserEvent, UserEventsLost, where
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.coordination.leadership import Candidate
 from coterie.node.coordination.presence import Arrived, Departed, check_topic
 from coterie.node.errors import NodeClosed

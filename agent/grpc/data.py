@@ -10,16 +10,16 @@ from typing import Any
 import trio
 
 from coterie.agent.grpc.framing import Failure, Status, refusals
-from coterie.agent.grpc.reading import Messages, ServiceCalls, parts, stream, timeout, told
+from coterie.agent.grpc.streaming import Messages, ServiceCalls, parts, stream, timeout, told
 from coterie.agent.grpc.values import fill, from_message, to_message, v1
 from coterie.agent.http.entries import selected
 from coterie.agent.http.requests.bodies import acks
 from coterie.agent.http.values import type_of
 from coterie.crdt import BoundedCounter, GCounter, LWWMap, ORSet, PNCounter, Replicated
 from coterie.crdt.schema import TYPES
-from coterie.node import inner
-from coterie.node.pickled import is_unpickled
-from coterie.node.plain import plain_key
+from coterie.node import internal_api as inner
+from coterie.node.json_values import plain_key
+from coterie.node.pickle_policy import is_unpickled
 from coterie.node.subscriptions import (
     Beginning,
     Change,

@@ -8,7 +8,7 @@ import trio
 
 from coterie.agent.grpc.descriptors import messages, services
 from coterie.agent.grpc.framing import Failure, Status
-from coterie.agent.grpc.reading import Messages
+from coterie.agent.grpc.streaming import Messages
 from coterie.agent.http.requests import streams
 from coterie.node.node import Node
 

@@ -20,7 +20,7 @@ from coterie.agent.http.requests.routing import Endpoint, Need, RouteFor
 from coterie.node.node import Node
 
 if TYPE_CHECKING:
-    from coterie.agent.grpc.calls import Calls
+    from coterie.agent.grpc.dispatch import Calls
 
 NEEDS = {
     "/coterie.v1.Members/List": Need("read"),
@@ -59,7 +59,7 @@ class GrpcRoutes:
             raise Problem(415, f"{path} is for gRPC clients, over HTTP/2")
         if self._calls is None:
             try:
-                from coterie.agent.grpc.calls import Calls
+                from coterie.agent.grpc.dispatch import Calls
             except ModuleNotFoundError as error:
                 text = f"{error} at the agent; try there: pip install 'coterie[agent,grpc]'"
                 return Refusal(Failure(Status.UNIMPLEMENTED, text))

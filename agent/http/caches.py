@@ -14,11 +14,11 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.requests.described import described
 from coterie.agent.http.requests.problems import Problem, refusals
 from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.schemas import described
 from coterie.crdt.values import normalise, pack
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.coordination.replicated_cache import ReplicatedCache
 from coterie.node.errors import SyncTimeout
 

@@ -24,24 +24,24 @@ from coterie.agent.http.requests.bodies import (
     parse_json,
     plain,
 )
-from coterie.agent.http.requests.described import COUNT, TIME, described, fields, listed
-from coterie.agent.http.requests.objects import MEMBER, member_object
 from coterie.agent.http.requests.problems import Problem, refusals
 from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.schemas import COUNT, TIME, described, fields, listed
+from coterie.agent.http.requests.serializers import MEMBER, member_object
 from coterie.agent.http.requests.streams import EVENTS, stream
 from coterie.crdt.values import element_to_key
 from coterie.gossip import where
 from coterie.gossip.timers import Timers
-from coterie.node import inner
-from coterie.node.conditions import parse, selected
+from coterie.node import internal_api as inner
 from coterie.node.coordination.leadership import Candidate
-from coterie.node.coordination.limits import ExactLimiter, Limiter
 from coterie.node.coordination.presence import check_topic
+from coterie.node.coordination.rate_limiters import ExactLimiter, Limiter
 from coterie.node.driver import clock
 from coterie.node.durations import NS
 from coterie.node.errors import NodeClosed
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader
+from coterie.node.tag_filters import parse, selected
 
 LINGER_MAX = 3600.0
 """The most seconds for which a leader goes on without its client."""

@@ -21,7 +21,7 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.access.web_pages import cookie_name
+from coterie.agent.access.origin_checks import cookie_name
 from coterie.agent.http.messaging import everything
 from coterie.agent.http.requests.bodies import (
     SLICE_SECONDS,
@@ -31,10 +31,10 @@ from coterie.agent.http.requests.bodies import (
     plain_key,
     to_json,
 )
-from coterie.agent.http.requests.described import COUNT, described, fields, listed
-from coterie.agent.http.requests.objects import member_object
 from coterie.agent.http.requests.problems import Problem, refusals
 from coterie.agent.http.requests.routing import TOKEN, Resource, route
+from coterie.agent.http.requests.schemas import COUNT, described, fields, listed
+from coterie.agent.http.requests.serializers import member_object
 from coterie.agent.http.requests.streams import EVENTS, stream_object
 from coterie.crdt import BoundedCounter, CrdtError, LWWMap, MVRegister, ORMap, ORSet, Replicated
 from coterie.crdt.keys import after_prefix, decode_key, encode_key, escape, split
@@ -42,8 +42,8 @@ from coterie.crdt.paths import section, walk
 from coterie.crdt.schema import TYPES
 from coterie.crdt.store import INTERNAL, Store
 from coterie.crdt.values import key_to_element
-from coterie.node import inner
-from coterie.node.coordination.limits_in_use import LIMITS
+from coterie.node import internal_api as inner
+from coterie.node.coordination.limiter_stats import LIMITS
 from coterie.node.errors import SyncTimeout
 
 FOLDER = Path(__file__).parent.parent / "dashboard"

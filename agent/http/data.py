@@ -22,7 +22,10 @@ from coterie.agent.http.requests.bodies import (
     flag,
     read_described,
 )
-from coterie.agent.http.requests.described import (
+from coterie.agent.http.requests.idempotency import CarriedOut
+from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.routing import Resource, RouteFor, route
+from coterie.agent.http.requests.schemas import (
     COUNT,
     TIME,
     described,
@@ -31,12 +34,9 @@ from coterie.agent.http.requests.described import (
     mapping,
     only,
 )
-from coterie.agent.http.requests.idempotency import CarriedOut
-from coterie.agent.http.requests.problems import Problem, refusals
-from coterie.agent.http.requests.routing import Resource, RouteFor, route
 from coterie.agent.http.values import TypeRoutes, Values
 from coterie.agent.http.watching import WatchRoutes
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.errors import BackupError
 from coterie.node.node import Node
 from coterie.node.storage.backup import TRUSTING

@@ -9,10 +9,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from coterie.agent.access.certificates import Certificates
-from coterie.agent.diagnosis.checkup import examine
+from coterie.agent.diagnosis.doctor import examine
 from coterie.agent.diagnosis.report import report
 from coterie.agent.http.requests.bodies import answer, duration, read_described
-from coterie.agent.http.requests.described import (
+from coterie.agent.http.requests.problems import Problem
+from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.schemas import (
     COUNT,
     TIME,
     described,
@@ -21,11 +23,9 @@ from coterie.agent.http.requests.described import (
     mapping,
     only,
 )
-from coterie.agent.http.requests.objects import MEMBER, member_object
-from coterie.agent.http.requests.problems import Problem
-from coterie.agent.http.requests.routing import Resource, route
-from coterie.node import inner
-from coterie.node.diagnosis.vitals import VITALS
+from coterie.agent.http.requests.serializers import MEMBER, member_object
+from coterie.node import internal_api as inner
+from coterie.node.diagnosis.process_stats import VITALS
 from coterie.node.errors import ConfigError, NodeError, ungrouped
 from coterie.node.node import Node
 

@@ -12,13 +12,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from coterie.agent.http.requests.bodies import Stream, answer, plain, read_described
-from coterie.agent.http.requests.described import COUNT, described, fields, listed, mapping, only
 from coterie.agent.http.requests.idempotency import CarriedOut
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.schemas import COUNT, described, fields, listed, mapping, only
 from coterie.agent.http.requests.streams import EVENTS, stream, texts
 from coterie.gossip import where
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.durations import seconds
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader, InTurn

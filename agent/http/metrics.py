@@ -27,13 +27,13 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coterie import __version__
 from coterie.agent.access.certificates import Certificates
-from coterie.agent.http.requests.described import described
 from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.schemas import described
 from coterie.agent.process.log_format import RECENT
 from coterie.gossip import Peer, Statistics
 from coterie.gossip.statistics import BOUNDS, Histogram
-from coterie.gossip.wire.sealing import UNOPENED
-from coterie.node import inner
+from coterie.gossip.wire.envelope import UNOPENED
+from coterie.node import internal_api as inner
 from coterie.node.durations import NS
 from coterie.node.node import Node
 from coterie.node.storage.disk import Disk

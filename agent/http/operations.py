@@ -4,7 +4,7 @@ The routes of the data with their permissions and their description, the verbs o
 it completes, and the words of the audit log are made of it.
 
 An operation calls the method of its name of the value. Where that is not enough, `MapRoutes` and
-the others in this folder have a method of that name, and `cli/verbs/data.py` a function.
+the others in this folder have a method of that name, and `cli/subcommands/data.py` a function.
 
 The command loads this for its help. So it imports neither the types nor a server.
 """
@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from coterie.agent.http.requests.described import (
+from coterie.agent.http.requests.schemas import (
     COUNT,
     TIME,
     Schema,

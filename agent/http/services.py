@@ -22,8 +22,10 @@ from coterie.agent.http.requests.bodies import (
     read_described,
     to_json,
 )
-from coterie.agent.http.requests.described import COUNT, described, fields, listed, mapping, only
-from coterie.agent.http.requests.objects import (
+from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.schemas import COUNT, described, fields, listed, mapping, only
+from coterie.agent.http.requests.serializers import (
     CHECK,
     INSTANCE,
     STATUS,
@@ -31,10 +33,8 @@ from coterie.agent.http.requests.objects import (
     instance_object,
     machine_check_objects,
 )
-from coterie.agent.http.requests.problems import Problem, refusals
-from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.streams import stream
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node import service_definitions as definitions
 from coterie.node.discovery.instances import Instance, NoSuchService
 from coterie.node.subscriptions import YET, Nothing, Reader

@@ -10,9 +10,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from coterie.agent.http.requests.bodies import answer, number, plain, plain_key, read_json
-from coterie.agent.http.requests.described import COUNT, TIME, described, fields, mapping
 from coterie.agent.http.requests.problems import Problem, refusals
 from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.schemas import COUNT, TIME, described, fields, mapping
 from coterie.agent.http.values import ttl
 from coterie.gossip.sharding.placement import SHARDS
 from coterie.node.coordination.sharded import PAGES, TIMEOUT

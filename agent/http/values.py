@@ -27,15 +27,15 @@ from coterie.agent.http.requests.bodies import (
     plain,
     read_described,
 )
-from coterie.agent.http.requests.described import Schema, described, fields, mapping
 from coterie.agent.http.requests.idempotency import CarriedOut, tagged
 from coterie.agent.http.requests.problems import Problem, refusals
 from coterie.agent.http.requests.routing import Need, Resource, RouteFor, check_is_whole, route
+from coterie.agent.http.requests.schemas import Schema, described, fields, mapping
 from coterie.crdt import CrdtError, InsufficientRights, MVRegister, Replicated
 from coterie.crdt.keys import close, encode_key
 from coterie.crdt.schema import TYPES as KINDS
 from coterie.crdt.store import DROPPED, INTERNAL
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.errors import SyncTimeout
 from coterie.node.node import Node
 

@@ -26,12 +26,12 @@ from coterie.agent.http.requests.bodies import (
     slices,
     to_json,
 )
-from coterie.agent.http.requests.described import described
 from coterie.agent.http.requests.problems import Problem, refusals
 from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.schemas import described
 from coterie.agent.http.requests.streams import EVENTS, Long, texts
 from coterie.crdt import LWWMap, ORMap, ORSet, Replicated
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.subscriptions import Beginning, Change, InParts, Lagged, Snapshot, Watcher
 
 

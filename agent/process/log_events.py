@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from coterie.node.troubles import WORDS
+from coterie.node.warning_messages import WORDS
 
 OTHER = "other"
 """The event of a sentence that is not listed: of another library, or printed past the log."""

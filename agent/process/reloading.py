@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable
 from dataclasses import fields, replace
 
-from coterie.agent.handlers import Handlers, missing
-from coterie.node import inner
+from coterie.agent.command_handlers import Handlers, missing
+from coterie.node import internal_api as inner
 from coterie.node.config import Config
 from coterie.node.errors import ConfigError
 from coterie.node.node import Node

@@ -34,24 +34,24 @@ from coterie.agent.http.caches import CacheRoutes
 from coterie.agent.http.coordination import CoordinationRoutes, LimitRoutes
 from coterie.agent.http.dashboard import BrowsingRoutes, DashboardRoutes
 from coterie.agent.http.data import BackupRoutes, DataRoutes
-from coterie.agent.http.keys import KeyRoutes
+from coterie.agent.http.keyring import KeyRoutes
 from coterie.agent.http.members import DiagnosisRoutes, MemberRoutes
 from coterie.agent.http.messaging import MessagingRoutes
 from coterie.agent.http.metrics import ScrapeRoutes
 from coterie.agent.http.requests.bodies import answer, read_described
-from coterie.agent.http.requests.described import described, fields, listed, only
 from coterie.agent.http.requests.idempotency import CarriedOut
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Resource, Routing, route
+from coterie.agent.http.requests.schemas import described, fields, listed, only
 from coterie.agent.http.services import MachineCheckRoutes, ServiceRoutes
 from coterie.agent.http.sharded import ShardedRoutes
 from coterie.agent.process.listeners import Listeners
 from coterie.agent.server.auditing import AuditRoutes, audited
 from coterie.agent.server.connections import IDLE_SECONDS, ListenerOptions, Server
-from coterie.agent.server.entrance import Entrance, refuse_plain
+from coterie.agent.server.middleware import Entrance, refuse_plain
 from coterie.agent.server.openapi import OpenApiRoutes
 from coterie.gossip import Address
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.node import Node
 
 PROBED = ("/healthz", "/readyz", "/metrics", "/grpc.health.v1.Health/Check")

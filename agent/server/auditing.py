@@ -19,9 +19,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coterie.agent.http.operations import TYPES
 from coterie.agent.http.requests.bodies import answer, number, once, parse_json
-from coterie.agent.http.requests.described import COUNT, described, fields, listed
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import USER, Resource, route, who
+from coterie.agent.http.requests.schemas import COUNT, described, fields, listed
 from coterie.node.node import Node
 
 if TYPE_CHECKING:
@@ -167,8 +167,8 @@ class AuditRoutes(Resource):
         most = min(number(limit, f"limit: {limit!r} is not a number of records"), RECORDS_MAX)
         if "key" in query and "name" not in query:
             raise Problem(400, "a key is looked for under a name: ?name=&key=")
+        from coterie.agent.auditing.inspection import latest
         from coterie.agent.auditing.log import audit_at
-        from coterie.agent.auditing.reading import latest
 
         audit = audit_at(path)
         last = audit.last

@@ -18,7 +18,9 @@ from starlette.routing import Route
 
 from coterie import __version__
 from coterie.agent.http.requests.bodies import answer
-from coterie.agent.http.requests.described import (
+from coterie.agent.http.requests.idempotency import tagged
+from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.schemas import (
     WAITS,
     Details,
     Schema,
@@ -27,9 +29,7 @@ from coterie.agent.http.requests.described import (
     mapping,
     schema,
 )
-from coterie.agent.http.requests.idempotency import tagged
-from coterie.agent.http.requests.objects import INSTANCE, MEMBER
-from coterie.agent.http.requests.routing import Resource, route
+from coterie.agent.http.requests.serializers import INSTANCE, MEMBER
 
 ABOUT = """\
 Cluster membership and replicated data of one agent. An error is a problem of RFC 9457, and after a

@@ -3,6 +3,6 @@
 `story` has the steps, `cluster` the processes, `workload` the data, `screen` the output.
 """
 
-from coterie.cli.demo.story import run
+from coterie.cli.demo.scenario import run
 
 __all__ = ["run"]

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
 from coterie.node.errors import NodeError
-from coterie.node.secret import new_secret
+from coterie.node.key_derivation import new_secret
 
 READY = re.compile(r" ready: name=\S+ gossip=(\S+) http=(\S+)$", re.MULTILINE)
 LEAVE_SECONDS_MAX = 6.0
@@ -27,10 +27,10 @@ LEAVE_SECONDS_MAX = 6.0
 
 def started(log: BinaryIO, *options: str) -> subprocess.Popen[bytes]:
     """An agent with these options and no others. It leaves when this process has ended: its stdin
-    is a pipe (see `cli/tethered.py`).
+    is a pipe (see `cli/child_agent.py`).
     """
     return subprocess.Popen(
-        [sys.executable, "-P", "-m", "coterie.cli.tethered", *options],
+        [sys.executable, "-P", "-m", "coterie.cli.child_agent", *options],
         stdin=subprocess.PIPE,
         stdout=log,
         stderr=log,

@@ -59,7 +59,7 @@ class SimulatedClusters:
         """
         _check_name()
         from coterie.sim.app import SimulatedCluster, run
-        from coterie.sim.app.running import RUN_SECONDS_MAX
+        from coterie.sim.app.runner import RUN_SECONDS_MAX
 
         async def main() -> Any:
             async with SimulatedCluster(nodes, **cluster) as there:

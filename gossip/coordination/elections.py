@@ -22,10 +22,10 @@ from typing import NamedTuple
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.keys import encode_key
 from coterie.crdt.values import Value
+from coterie.gossip.hooks import Work
 from coterie.gossip.internal_maps import InternalMaps
-from coterie.gossip.listener import Work
 from coterie.gossip.members.quorum import Quorum
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .ownership import Ownership

@@ -23,7 +23,7 @@ from coterie.crdt import CrdtError, Store
 from coterie.crdt.values import Value, element_to_key, key_to_element, normalise
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import State, replica_name
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import SECOND
 
 GRACE = 60 * SECOND

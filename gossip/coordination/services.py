@@ -34,7 +34,7 @@ from coterie.gossip.identity import member_id
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, Member, State, has_disk, replica_name
 from coterie.gossip.members.membership import MAX_MEMBERS
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import SECOND
 
 MACHINE = ""

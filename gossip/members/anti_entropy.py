@@ -10,7 +10,7 @@ that they know.
 from __future__ import annotations
 
 from coterie.gossip.member import ALIVE, Claim, Recipient
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 from coterie.gossip.wire.messages import CLAIMS_MAX, Buckets, encode_seen
 
 TABLE_DATAGRAMS = 32

@@ -9,7 +9,7 @@ Reference: SWIM, section 4.1; a separate gossip tick is memberlist's; urgent rou
 
 from __future__ import annotations
 
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import MILLISECOND
 
 URGENT_INTERVAL = 20 * MILLISECOND

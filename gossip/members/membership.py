@@ -22,9 +22,9 @@ from functools import partial
 
 from coterie.gossip.coordinates import Vivaldi
 from coterie.gossip.effects import MemberUpdated, NameConflict
-from coterie.gossip.health import Health
+from coterie.gossip.hooks import OF_MEMBERS, Listener, Work
 from coterie.gossip.identity import Identity, is_proven, member_id
-from coterie.gossip.listener import OF_MEMBERS, Listener, Work
+from coterie.gossip.local_health import Health
 from coterie.gossip.member import (
     UNSENT,
     Address,
@@ -36,7 +36,7 @@ from coterie.gossip.member import (
     second_address,
 )
 from coterie.gossip.rate_limit import RefutationLimit
-from coterie.gossip.roundtrips import RoundTrips
+from coterie.gossip.rtt import RoundTrips
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import Timing
 from coterie.gossip.wire.claims import encode_claim

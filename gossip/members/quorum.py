@@ -34,7 +34,7 @@ from itertools import islice
 
 from coterie.gossip.effects import QuorumChanged, QuorumState, QuorumView
 from coterie.gossip.member import Member, State
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import SECOND
 
 from .membership import MAX_MEMBERS

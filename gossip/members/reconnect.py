@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 from coterie.gossip.effects import CallAgain, Transmit, transmit
 from coterie.gossip.member import Address, Destination, Recipient
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import encode_claim
+from coterie.gossip.wire.envelope import nonce_of
 from coterie.gossip.wire.messages import NOT_TO_BE_DONE, ProbeRequest, encode_join
-from coterie.gossip.wire.sealing import nonce_of
 from coterie.gossip.wire.version_1 import Version1
 
 from .membership import MAX_MEMBERS

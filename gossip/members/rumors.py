@@ -13,7 +13,7 @@ from itertools import islice
 
 from sortedcontainers import SortedDict
 
-from coterie.gossip.listener import Work
+from coterie.gossip.hooks import Work
 
 LOOKED_AT = 64
 """The most rumors that are tried for one datagram, the least-sent first."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie.gossip.member import MAX_TAGS, MAX_TAGS_BYTES, State, TagPairs, tags_fit
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.messages import TagsOf, TagsWanted
 

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from coterie.gossip.member import ALIVE, LEFT, Claim, Recipient, replica_name
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import (
@@ -36,8 +36,8 @@ from coterie.gossip.wire.messages import (
     new_probe,
 )
 
+from .port_unreachable import Refusals
 from .probe_order import ProbeOrder
-from .refusals import Refusals
 
 MAX_RELAYED = 1024
 """The most relayed probes under way, for other members; the oldest is forgotten beyond that."""

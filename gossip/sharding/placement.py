@@ -21,7 +21,7 @@ from coterie.crdt.values import Value
 from coterie.gossip.coordination.ownership import Candidates, candidates
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, State, has_disk, public_key
-from coterie.gossip.shared import Shared
+from coterie.gossip.peer_context import Shared
 
 SHARDS = 1024
 

@@ -21,8 +21,8 @@ from coterie.gossip.member import (
     tags_ride,
 )
 
+from .envelope import Dropped
 from .fields import integer, name, pair, tuple_of, u64
-from .sealing import Dropped
 
 _TYPES = (
     int, str, bytes, bytes, int, int, int, tuple, bytes, int, int, bytes, bytes, str, bool, bytes,

@@ -11,7 +11,7 @@ import msgpack
 
 from coterie.crdt.keys import common_bytes
 
-from .sealing import Dropped
+from .envelope import Dropped
 
 SHARED_MAX = 127
 """The most bytes that a bound shares with the one before it. It also bounds how much larger the

@@ -39,6 +39,7 @@ from coterie.gossip.member import (
 )
 
 from .claims import claim, port
+from .envelope import Dropped
 from .fields import (
     U32,
     U64,
@@ -53,7 +54,6 @@ from .fields import (
     tuple_of,
     u64,
 )
-from .sealing import Dropped
 from .user_messages import USER_KINDS, UserMessage
 
 HASH_BYTES = 8
@@ -200,7 +200,7 @@ class Admission(NamedTuple):
     """
 
     standing: int
-    """What the receiver is to the sender: see `Standing` in `gossip/admission.py`."""
+    """What the receiver is to the sender: see `Standing` in `gossip/readiness.py`."""
     held: bytes
     """The hash of the sender's causal context."""
     context: bytes
@@ -414,7 +414,7 @@ class SecretOf(NamedTuple):
 class Position(NamedTuple):
     """Rides on an `Ack` now and then. The receiver keeps the sender's coordinate, to estimate round
     trips. On a `Probe`, it asks for the clock of the receiver, which answers with one on its `Ack`:
-    see `gossip/common_clock.py`.
+    see `gossip/cluster_clock.py`.
     """
 
     coordinate: Coordinate

@@ -19,7 +19,7 @@ from nacl.signing import SigningKey
 from coterie.gossip.identity import SEED_BYTES, packed
 from coterie.gossip.member import MAX_NAME_BYTES, Address, State
 
-from .sealing import NONCE_BYTES, Sealer, nonce_of
+from .envelope import NONCE_BYTES, Sealer, nonce_of
 
 VERSION_1 = b"\x01"
 MARK_AT = NONCE_BYTES - 8

@@ -20,14 +20,14 @@ from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
 import trio
 
-from coterie.crdt.door import changes
+from coterie.crdt.mutation_lock import changes
 from coterie.gossip import Peer
 from coterie.gossip.coordination.invalidations import LIFE_MAX, Invalidations
 from coterie.gossip.internal_maps import NONE, Writes
-from coterie.node.coordination.parts import OfNode, Part
+from coterie.node.coordination.handles import OfNode, Part
 from coterie.node.coordination.presence import check_topic
-from coterie.node.door import in_forks, reads, uninterrupted
 from coterie.node.errors import NodeClosed
+from coterie.node.node_lock import in_forks, reads, uninterrupted
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -14,10 +14,10 @@ import trio
 
 from coterie.gossip.coordination import elections
 from coterie.gossip.coordination.elections import LEAVES, Candidacy
-from coterie.node.coordination.parts import OfNode
-from coterie.node.door import forked
+from coterie.node.coordination.handles import OfNode
 from coterie.node.driver import clock
 from coterie.node.errors import LeadershipLost, NodeClosed
+from coterie.node.node_lock import forked
 
 
 class Term(elections.Term):

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from coterie.crdt.door import changes
+from coterie.crdt.mutation_lock import changes
 from coterie.crdt.values import detached, element_to_key, key_to_element
 from coterie.gossip.coordination.presence import Presences
-from coterie.node.coordination.parts import OfNode, Part
-from coterie.node.door import reads, uninterrupted
+from coterie.node.coordination.handles import OfNode, Part
+from coterie.node.node_lock import reads, uninterrupted
 from coterie.node.subscriptions import Nothing, Reader, while_kept
 
 TOPIC_MAX = 4096

@@ -13,13 +13,13 @@ from coterie.crdt.errors import StoreFull
 from coterie.crdt.expiry import end_of
 from coterie.crdt.keys import MAX_KEY_BYTES, decode_key, encode_key
 from coterie.crdt.values import DELETED, detached, normalise, unpack
+from coterie.gossip.sharding.coordinator import ABSENT_OR_FOUND, Found, Refused, Requests
 from coterie.gossip.sharding.placement import SHARDS, shard_of
-from coterie.gossip.sharding.requests import ABSENT_OR_FOUND, Found, Refused, Requests
-from coterie.node.coordination.parts import OfNode, Part
-from coterie.node.door import reads, uninterrupted
+from coterie.node.coordination.handles import OfNode, Part
 from coterie.node.driver import clock
 from coterie.node.durations import NS, check_timeout
 from coterie.node.errors import CopiesUnreachable
+from coterie.node.node_lock import reads, uninterrupted
 from coterie.node.subscriptions import YET
 
 T = TypeVar("T")

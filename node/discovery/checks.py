@@ -24,11 +24,11 @@ from coterie.gossip import Peer
 from coterie.gossip.coordination.services import MACHINE, NO_MACHINE, Found
 from coterie.node import service_definitions as definitions
 from coterie.node.discovery.instances import made
-from coterie.node.door import Door
 from coterie.node.durations import NS
-from coterie.node.machine import Machine
-from coterie.node.passwords import without_logins
+from coterie.node.node_lock import Door
+from coterie.node.redaction import without_logins
 from coterie.node.service_definitions import Check
+from coterie.node.system import Machine
 
 log = logging.getLogger("coterie")
 
@@ -193,7 +193,7 @@ class Checks:
 
     async def _repeat(self, running: Running) -> None:
         """Run one check again and again, until it is ended."""
-        from coterie.node.discovery.probes import probe  # most nodes have no checks
+        from coterie.node.discovery.check_runners import probe
 
         check, random = running.check, self._machine.random()
         limiter = self._commands if check.kind == "command" else self._requests

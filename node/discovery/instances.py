@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from coterie.gossip import Member, Peer
 from coterie.gossip.coordination.services import Found, Record, folded
 from coterie.node.errors import NodeError
-from coterie.node.machine import Machine
 from coterie.node.service_definitions import STATUSES
+from coterie.node.system import Machine
 
 KEPT_SECONDS = 1.0
 """Seconds for which the members in a list stay as they were: their round trips change all the time.

@@ -9,12 +9,12 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from coterie.crdt import CrdtError, OverLimit
-from coterie.crdt.door import REFUSED, changes
+from coterie.crdt.mutation_lock import REFUSED, changes
 from coterie.gossip import Member, Peer
 from coterie.gossip.coordination.services import MACHINE, NO_MACHINE, Found, Record, folded
 from coterie.gossip.coordination.services import Services as Records
 from coterie.node import service_definitions as definitions
-from coterie.node.coordination.parts import OfNode, Part
+from coterie.node.coordination.handles import OfNode, Part
 from coterie.node.discovery.checks import Checks
 from coterie.node.discovery.instances import (
     CheckState,
@@ -24,8 +24,8 @@ from coterie.node.discovery.instances import (
     machine_states,
     made,
 )
-from coterie.node.door import reads, uninterrupted
 from coterie.node.errors import ConfigError
+from coterie.node.node_lock import reads, uninterrupted
 from coterie.node.service_definitions import Check, Service, Tables
 from coterie.node.subscriptions import StateReader, while_kept
 

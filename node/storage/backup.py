@@ -25,16 +25,16 @@ import trio
 from coterie.crdt import CrdtError
 from coterie.crdt.backup import Backup, Undelete, ranges, without
 from coterie.crdt.codec import encode
-from coterie.crdt.comparison import Range
 from coterie.crdt.context import CausalContext
 from coterie.crdt.fragment import NOTHING, Entry, Fragment
+from coterie.crdt.range_sync import Range
 from coterie.crdt.store import parse_key
 from coterie.crdt.store_format import STORE
 from coterie.crdt.values import Timed
 from coterie.gossip.peer import Peer
 from coterie.node.errors import BackupError
-from coterie.node.pickled import is_unpickled
-from coterie.node.storage.whole_file import WholeFile
+from coterie.node.pickle_policy import is_unpickled
+from coterie.node.storage.atomic_file import WholeFile
 
 FORMAT = 1
 """The version of the file. A later one may have other pieces, so others are refused."""

@@ -34,12 +34,12 @@ from typing import IO, TypeVar
 import trio
 
 from coterie.gossip.statistics import Histogram
-from coterie.node.door import in_forks, uninterrupted
 from coterie.node.durations import NS
 from coterie.node.errors import DiskError, StartError
-from coterie.node.storage import disk_sum
-from coterie.node.storage.disk_sum import Sum, TornError
-from coterie.node.storage.sealed import MARK, PLACE_BYTES, DiskKey, SealedError, key_of
+from coterie.node.node_lock import in_forks, uninterrupted
+from coterie.node.storage import checksum as disk_sum
+from coterie.node.storage.checksum import Sum, TornError
+from coterie.node.storage.encryption import MARK, PLACE_BYTES, DiskKey, SealedError, key_of
 
 log = logging.getLogger("coterie")
 

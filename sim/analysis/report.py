@@ -18,14 +18,14 @@ from typing import Any
 
 from coterie import __version__
 from coterie.gossip.wire import messages as wire
+from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.messages import Message
-from coterie.gossip.wire.sealing import Dropped
-from coterie.sim.machine.disk import Health
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.faults import Faults
-from coterie.sim.machine.network import PARTITION
-from coterie.sim.machine.trace import Kind, Record
-from coterie.sim.machine.wiretap import Wiretap
+from coterie.sim.environment.disk import Health
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.faults import Faults
+from coterie.sim.environment.network import PARTITION
+from coterie.sim.environment.trace import Kind, Record
+from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.runner import Outcome, play
 from coterie.sim.plans.workload import Workload

@@ -12,12 +12,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 from typing import Any
 
+from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.messages import Delta, Join, Message, Probe, ProbeRequest
-from coterie.gossip.wire.sealing import Dropped
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.trace import NOBODY, Kind, Record
+from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import InvariantViolation
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.trace import NOBODY, Kind, Record
-from coterie.sim.machine.wiretap import Wiretap
 
 LINES = 20
 """Events in a timeline, unless another number is asked for: about a screen."""

@@ -40,7 +40,7 @@ change places.
 """
 
 from coterie.sim.app.cluster import SimulatedCluster
-from coterie.sim.app.machine import CrashedError
-from coterie.sim.app.running import Outcome, run
+from coterie.sim.app.runner import Outcome, run
+from coterie.sim.app.system import CrashedError
 
 __all__ = ["CrashedError", "Outcome", "SimulatedCluster", "run"]

@@ -11,16 +11,16 @@ import trio
 from coterie.gossip import MemberEvent
 from coterie.node import Config, Node
 from coterie.node.config import HostName
-from coterie.node.machine import place
-from coterie.sim.app.machine import AppHost, CrashedError, SimulatedMachine
-from coterie.sim.app.running import current_run, now
-from coterie.sim.app.wire import Wire, refuse_others
+from coterie.node.system import place
+from coterie.sim.app.network import Wire, refuse_others
+from coterie.sim.app.runner import current_run, now
+from coterie.sim.app.system import AppHost, CrashedError, SimulatedMachine
+from coterie.sim.environment.event_queue import SECOND, finite, nanoseconds
+from coterie.sim.environment.host import address_of, known_by_heart, named
+from coterie.sim.environment.network import Faults
+from coterie.sim.environment.random_streams import derived
+from coterie.sim.environment.trace import Kind
 from coterie.sim.errors import SimError
-from coterie.sim.machine.event_queue import SECOND, finite, nanoseconds
-from coterie.sim.machine.host import address_of, known_by_heart, named
-from coterie.sim.machine.network import Faults
-from coterie.sim.machine.random_streams import derived
-from coterie.sim.machine.trace import Kind
 from coterie.sim.simulation import LOOK, Cluster, disagreeing, timed_out
 
 Program = Callable[[Node], Awaitable[object]]

@@ -11,16 +11,16 @@ from typing import Any
 
 from coterie.crdt import CausalContext, PNCounter, Store
 from coterie.crdt.kernel import Kernel
-from coterie.gossip.channel import pairs
-from coterie.gossip.channel.pairs import CHANCE_BYTES, Pair, Pairs
-from coterie.gossip.data.replication import Replication
+from coterie.gossip.encryption import sessions as pairs
+from coterie.gossip.encryption.sessions import CHANCE_BYTES, Pair, Pairs
 from coterie.gossip.member import Claim, Recipient, State
 from coterie.gossip.members.anti_entropy import AntiEntropy
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.probing.prober import Prober
+from coterie.gossip.replication.push_pull import Replication
+from coterie.gossip.wire.envelope import TAG_BYTES, Cipher
 from coterie.gossip.wire.messages import HASH_BYTES, Ack, ProbeRequest
-from coterie.gossip.wire.sealing import TAG_BYTES, Cipher
 
 
 def stale_claim(patch: Any) -> None:

@@ -16,8 +16,8 @@ from typing import Any
 from coterie.sim.canaries import canary, planted
 from coterie.sim.cli.run import NODES, SECONDS, flags, left_to_itself
 from coterie.sim.cli.sources import add_canary, chosen
+from coterie.sim.environment.faults import ROWS
 from coterie.sim.errors import SimError
-from coterie.sim.machine.faults import ROWS
 from coterie.sim.plans.saved_plans import Saved
 
 

@@ -16,9 +16,9 @@ from typing import Any
 
 from coterie.sim.analysis.determinism import differences
 from coterie.sim.canaries import CANARIES, DETERMINISTIC, canary, planted
+from coterie.sim.environment.faults import ROWS, Faults
+from coterie.sim.environment.host import how_many
 from coterie.sim.errors import InvariantViolation, SimError
-from coterie.sim.machine.faults import ROWS, Faults
-from coterie.sim.machine.host import how_many
 from coterie.sim.plans.plan import Plan, PlanError
 from coterie.sim.plans.runner import Outcome, play
 from coterie.sim.plans.saved_plans import load

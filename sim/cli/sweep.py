@@ -22,9 +22,9 @@ from typing import Any, TextIO
 
 from coterie.sim.cli.run import REFRESH_SECONDS, say
 from coterie.sim.errors import SimError
-from coterie.sim.invariants.promises import WORDS
+from coterie.sim.invariants.catalog import WORDS
 from coterie.sim.plans.plan import VERSION
-from coterie.sim.search.marks import missing
+from coterie.sim.search.coverage import missing
 from coterie.sim.search.sweep import (
     Row,
     Rows,

@@ -23,15 +23,9 @@ from coterie.gossip import (
     UserEvent,
     UserEventsLost,
 )
+from coterie.sim.environment.host import Host
 from coterie.sim.invariants.broadcasts import BroadcastsChecker, QueriesChecker
-from coterie.sim.invariants.coordination import CoordinationChecker, LimitsChecker, ServicesChecker
-from coterie.sim.invariants.data import DataChecker, is_syncing
-from coterie.sim.invariants.exemptions import Exemptions
-from coterie.sim.invariants.keys import KeysChecker
-from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
-from coterie.sim.invariants.news import NewsChecker
-from coterie.sim.invariants.oracle import Cell, Oracle
-from coterie.sim.invariants.promises import (
+from coterie.sim.invariants.catalog import (
     INVARIANTS,
     Broken,
     Invariant,
@@ -39,12 +33,18 @@ from coterie.sim.invariants.promises import (
     StuckError,
     invariant_of,
 )
+from coterie.sim.invariants.coordination import CoordinationChecker, LimitsChecker, ServicesChecker
+from coterie.sim.invariants.data import DataChecker, is_syncing
+from coterie.sim.invariants.encryption import SealingChecker
+from coterie.sim.invariants.exemptions import Exemptions
+from coterie.sim.invariants.failure_detection import DeparturesChecker, VerdictsChecker
+from coterie.sim.invariants.keys import KeysChecker
+from coterie.sim.invariants.member_events import NewsChecker
+from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
+from coterie.sim.invariants.oracle import Cell, Oracle
 from coterie.sim.invariants.replays import ReplaysChecker
-from coterie.sim.invariants.sealing import SealingChecker
 from coterie.sim.invariants.sharding import ShardingChecker
 from coterie.sim.invariants.state import examined
-from coterie.sim.invariants.verdicts import DeparturesChecker, VerdictsChecker
-from coterie.sim.machine.host import Host
 from coterie.sim.value_paths import Place
 
 __all__ = [

@@ -10,44 +10,44 @@ from collections.abc import Iterator
 
 from coterie.crdt.store import BASELINES_MAX, Store
 from coterie.gossip import Peer
-from coterie.gossip.admission import CONTEXTS_MAX
-from coterie.gossip.calls import MAX_TAKEN
-from coterie.gossip.channel.channel import REMOVED_MAX
-from coterie.gossip.channel.keyring import SECRETS_MAX
-from coterie.gossip.channel.pairs import PAIRS_MAX
-from coterie.gossip.coordination.counts import KEYS_MAX, SHARED_MAX
+from coterie.gossip.auto_naming import RIVALS_MAX
+from coterie.gossip.chunking import MAX_KEPT_BYTES, MAX_TRANSFERS
 from coterie.gossip.coordination.ownership import CHOICES_KEPT, OWNERS_KEPT
-from coterie.gossip.coordination.quotas import WINDOWS_MAX
-from coterie.gossip.coordination.shares import ANSWERS_KEPT, QUESTIONS_MAX
-from coterie.gossip.coordination.shares import KEYS_MAX as SHARES_MAX
-from coterie.gossip.data.baselines import WAITING
-from coterie.gossip.data.chunks import MAX_KEPT_BYTES, MAX_TRANSFERS
+from coterie.gossip.coordination.quota_borrowing import ANSWERS_KEPT, QUESTIONS_MAX
+from coterie.gossip.coordination.quota_borrowing import KEYS_MAX as SHARES_MAX
+from coterie.gossip.coordination.quota_grants import WINDOWS_MAX
+from coterie.gossip.coordination.rate_counters import KEYS_MAX, SHARED_MAX
+from coterie.gossip.decrypt_failures import SOURCES_MAX
+from coterie.gossip.encryption.keyring import SECRETS_MAX
+from coterie.gossip.encryption.secure_channel import REMOVED_MAX
+from coterie.gossip.encryption.sessions import PAIRS_MAX
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.members.reconnect import CALLS_MAX
 from coterie.gossip.members.suspicion import CASES_MAX
 from coterie.gossip.members.tombstones import TOMBSTONES_MAX
+from coterie.gossip.messaging.broadcasts import BURST, MAX_EARLY
+from coterie.gossip.messaging.broadcasts import MAX_KEPT_BYTES as MAX_EVENT_BYTES
+from coterie.gossip.messaging.bursts import DIRECT, MAX_AHEAD
+from coterie.gossip.messaging.event_stream import MAX_WAITING as MAX_WAITING_OF_ONE
+from coterie.gossip.messaging.gap_repair import MAX_GAPS
+from coterie.gossip.messaging.queries import MAX_ASKED, MAX_OPEN, MAX_UNACKED
+from coterie.gossip.messaging.reassembly import MAX_BEGUN
+from coterie.gossip.messaging.transmit_queue import MAX_QUEUED
+from coterie.gossip.operator_warnings import TROUBLES_MAX
 from coterie.gossip.peer import FORMER_MAX
+from coterie.gossip.probing.port_unreachable import MAX_PROBES
 from coterie.gossip.probing.prober import (
     MAX_CHALLENGES,
     MAX_EXTRA,
     MAX_RELAYED,
     MAX_SUSPECT_PROBES,
 )
-from coterie.gossip.probing.refusals import MAX_PROBES
+from coterie.gossip.readiness import CONTEXTS_MAX
+from coterie.gossip.replication.baselines import WAITING
+from coterie.gossip.rpc import MAX_TAKEN
 from coterie.gossip.sharding.placement import SHARDS
-from coterie.gossip.spare_names import RIVALS_MAX
-from coterie.gossip.troubles import TROUBLES_MAX
-from coterie.gossip.unopened import SOURCES_MAX
-from coterie.gossip.users.assembly import MAX_BEGUN
-from coterie.gossip.users.broadcasts import BURST, MAX_EARLY
-from coterie.gossip.users.broadcasts import MAX_KEPT_BYTES as MAX_EVENT_BYTES
-from coterie.gossip.users.bursts import DIRECT, MAX_AHEAD
-from coterie.gossip.users.event_stream import MAX_WAITING as MAX_WAITING_OF_ONE
-from coterie.gossip.users.queries import MAX_ASKED, MAX_OPEN, MAX_UNACKED
-from coterie.gossip.users.repair import MAX_GAPS
-from coterie.gossip.users.transmit_queue import MAX_QUEUED
 from coterie.gossip.wire.user_messages import MAX_PARTS
-from coterie.sim.machine.host import INBOX_MAX, Host
+from coterie.sim.environment.host import INBOX_MAX, Host
 
 TIMERS = 32
 """Limit on timers that exist once per member: about twice as many as there are."""

@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 
 from coterie.gossip import Peer, QueryAnswered, QueryAsked, QueryDone, UserEvent, UserEventsLost
 from coterie.gossip.member import State
-from coterie.gossip.users.queries import FIRST_CALL
+from coterie.gossip.messaging.queries import FIRST_CALL
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.membership import Process
-from coterie.sim.invariants.promises import Report
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.host import Host
 
 CALM_BOUND = SECOND
 """Limit on the delivery time of an event or an answer in a run without faults: far longer than it

@@ -23,10 +23,10 @@ from coterie.gossip.coordination.elections import Candidacy, Term
 from coterie.gossip.coordination.services import Record
 from coterie.gossip.member import replica_name
 from coterie.gossip.wire.messages import KEY_BYTES
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.membership import Process
-from coterie.sim.invariants.promises import Report
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.host import Host
 
 KEYS = tuple(f"job {number}" for number in range(8))
 """Keys whose owners have to be the same everywhere."""

@@ -26,14 +26,14 @@ from coterie.crdt.fragment import Entry, Write, union
 from coterie.crdt.store import parse_key
 from coterie.crdt.values import DELETED, ENDING
 from coterie.gossip import Peer
+from coterie.sim.environment.clocks import EPOCH
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.encryption import SealingChecker
 from coterie.sim.invariants.exemptions import DURABLE_AFTER, Exemptions, Origin
 from coterie.sim.invariants.lanes import LanesChecker
 from coterie.sim.invariants.oracle import Oracle
-from coterie.sim.invariants.promises import Report
-from coterie.sim.invariants.sealing import SealingChecker
-from coterie.sim.machine.clocks import EPOCH
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.host import Host
 from coterie.sim.value_paths import Place, same
 
 DENSE = 64

@@ -16,12 +16,12 @@ from coterie.crdt import CausalContext
 from coterie.crdt.clock import MAX_DRIFT_NS
 from coterie.crdt.context import Dot
 from coterie.gossip import Peer
-from coterie.gossip.common_clock import EVEN_FOR, SLEPT, STEP
-from coterie.gossip.data import stability
+from coterie.gossip.cluster_clock import EVEN_FOR, SLEPT, STEP
 from coterie.gossip.member import State, has_disk
-from coterie.sim.invariants.promises import Report
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.host import Host
+from coterie.gossip.replication import stability
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
 
 SAMPLE_INTERVAL = SECOND // 100
 """The interval between two samples of the whole cluster, per pair of members."""

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from coterie.gossip import Peer
-from coterie.gossip.channel.keyring import Keyring
+from coterie.gossip.encryption.keyring import Keyring
 from coterie.gossip.identity import member_id
-from coterie.sim.invariants.promises import Report
-from coterie.sim.machine.host import Host
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
 
 
 class KeysChecker:

@@ -1,8 +1,8 @@
 """Checks that each counter lane has one writer at a time.
 
-A broken rule of `coterie.gossip.data.lanes` loses increments only in rare histories, which the
-oracle then notices. This checker notices the broken rule at its first write, so a sweep finds it
-much sooner.
+A broken rule of `coterie.gossip.replication.lanes` loses increments only in rare histories, which
+the oracle then notices. This checker notices the broken rule at its first write, so a sweep finds
+it much sooner.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from coterie.crdt.lanes import lane_of
 from coterie.crdt.paths import walk
 from coterie.crdt.schema import TYPES
 from coterie.gossip import Peer
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.exemptions import Exemptions, Origin
-from coterie.sim.invariants.promises import Report
-from coterie.sim.machine.host import Host
 
 
 class LanesChecker:

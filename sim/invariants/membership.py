@@ -18,10 +18,10 @@ from coterie.gossip import Peer
 from coterie.gossip.identity import is_proven
 from coterie.gossip.member import Address, Claim, State, TagPairs
 from coterie.gossip.members.reconnect import SILENT_AFTER
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
 from coterie.sim.invariants.bounds import excess
-from coterie.sim.invariants.promises import Report
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.host import Host
+from coterie.sim.invariants.catalog import Report
 
 LOOK = SECOND // 10
 """Interval between two checks of a whole table, per member of the cluster: so the work grows with

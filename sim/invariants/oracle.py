@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext, CrdtError
 from coterie.crdt.context import Span
+from coterie.sim.environment.clocks import EPOCH
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.exemptions import Boot, Exemptions, Origin
 from coterie.sim.invariants.histories import ABSENT, Effect, History, Operation, Seen, Timeline
-from coterie.sim.invariants.promises import Report
-from coterie.sim.machine.clocks import EPOCH
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.host import Host
 from coterie.sim.value_paths import Place, same
 
 COUNTERS = ("counter", "gcounter", "bounded")

@@ -8,9 +8,9 @@ secrets and rate limits, the numbers of the datagrams that it has taken, and wha
 from __future__ import annotations
 
 from coterie.gossip import MemberEvent, Peer, QueryAnswered, QueryAsked, Transmit, UserEvent
-from coterie.gossip.wire.sealing import CALL, decode_notice
-from coterie.sim.invariants.promises import Report
-from coterie.sim.machine.host import Host
+from coterie.gossip.wire.envelope import CALL, decode_notice
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
 
 TOLD = (MemberEvent, UserEvent, QueryAsked, QueryAnswered)
 """What a user hears of. The log may say that somebody has another secret."""

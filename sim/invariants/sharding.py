@@ -22,15 +22,15 @@ from coterie.crdt.shard import CONTEXT, seen_in
 from coterie.crdt.values import Value, unpack
 from coterie.gossip import Peer
 from coterie.gossip.persistence import Persistence
+from coterie.gossip.sharding.coordinator import ABSENT_OR_FOUND, OWN, Found, Place
 from coterie.gossip.sharding.placement import SHARDS, bits, shard_of
-from coterie.gossip.sharding.requests import ABSENT_OR_FOUND, OWN, Found, Place
+from coterie.sim.environment.event_queue import SECOND, nanoseconds
+from coterie.sim.environment.faults import Faults
+from coterie.sim.environment.host import Host
+from coterie.sim.environment.network import Network
+from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.exemptions import Exemptions
 from coterie.sim.invariants.membership import Process
-from coterie.sim.invariants.promises import Report
-from coterie.sim.machine.event_queue import SECOND, nanoseconds
-from coterie.sim.machine.faults import Faults
-from coterie.sim.machine.host import Host
-from coterie.sim.machine.network import Network
 
 SPREAD = 5 * SECOND
 """After so long together, all members find what was acknowledged before."""

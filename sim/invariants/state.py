@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 from coterie.crdt import Store
 from coterie.gossip import Peer
-from coterie.sim.invariants.promises import Broken, Report, invariant_of
-from coterie.sim.machine.host import Host
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Broken, Report, invariant_of
 
 ALLOWED = ("refusal unknown", "stale", "own name", "unpaired", "repeated", "not introduced")
 

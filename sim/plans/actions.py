@@ -19,14 +19,14 @@ from coterie.crdt import CrdtError, InsufficientRights, OutOfRange
 from coterie.crdt.errors import OverLimit
 from coterie.gossip.member import is_name
 from coterie.sim import maintenance
+from coterie.sim.environment.disk import Health
+from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
-from coterie.sim.handle import Handle
 from coterie.sim.invariants.data import ACCOUNT, LEDGER
-from coterie.sim.machine.disk import Health
-from coterie.sim.machine.faults import Faults
+from coterie.sim.node_handle import Handle
 from coterie.sim.partitions import SHAPES
 from coterie.sim.plans.arguments import CHECKS, Argument, duration, parts_of
-from coterie.sim.plans.packet_fates import lay_down
+from coterie.sim.plans.packet_overrides import lay_down
 from coterie.sim.simulation import Simulation
 from coterie.sim.value_paths import NESTED, Place
 

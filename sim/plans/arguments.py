@@ -15,12 +15,12 @@ from coterie.gossip.wire.user_messages import (
     MAX_TOPIC_BYTES,
     is_topic,
 )
+from coterie.sim.environment.byzantine import LIES
+from coterie.sim.environment.clocks import drift as drift_rate
+from coterie.sim.environment.disk import Health
+from coterie.sim.environment.event_queue import finite, nanoseconds
+from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
-from coterie.sim.machine.byzantine import LIES
-from coterie.sim.machine.clocks import drift as drift_rate
-from coterie.sim.machine.disk import Health
-from coterie.sim.machine.event_queue import finite, nanoseconds
-from coterie.sim.machine.faults import Faults
 from coterie.sim.partitions import SHAPES
 
 MILLISECOND = 1_000_000

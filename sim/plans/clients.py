@@ -7,10 +7,10 @@ from contextlib import suppress
 from typing import Any
 
 from coterie.crdt import CrdtError
+from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.invariants.data import ACCOUNT, LEDGER, is_syncing
 from coterie.sim.invariants.histories import ABSENT, Effect
 from coterie.sim.invariants.oracle import Cell, Change
-from coterie.sim.machine.event_queue import nanoseconds
 from coterie.sim.plans.actions import SESSIONS, place
 from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation

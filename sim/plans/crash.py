@@ -13,10 +13,10 @@ from textwrap import shorten
 from traceback import walk_tb
 from types import FrameType
 
+from coterie.sim.environment.host import Host
 from coterie.sim.errors import InvariantViolation, SimError
-from coterie.sim.handle import Handle
 from coterie.sim.invariants import Broken, Invariant
-from coterie.sim.machine.host import Host
+from coterie.sim.node_handle import Handle
 from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
 

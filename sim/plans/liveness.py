@@ -14,13 +14,13 @@ from dataclasses import asdict
 
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
-from coterie.sim.invariants.promises import invariant_of
-from coterie.sim.invariants.sealing import QUIET_DATAGRAMS
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.host import Host
-from coterie.sim.machine.link import QUEUE, SLOW_DELAY
-from coterie.sim.machine.network import Faults
-from coterie.sim.machine.random_streams import stream
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
+from coterie.sim.environment.link import QUEUE, SLOW_DELAY
+from coterie.sim.environment.network import Faults
+from coterie.sim.environment.random_streams import stream
+from coterie.sim.invariants.catalog import invariant_of
+from coterie.sim.invariants.encryption import QUIET_DATAGRAMS
 from coterie.sim.simulation import Simulation
 
 POLL_SECONDS = 0.5

@@ -11,10 +11,10 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Self
 
 from coterie.gossip import Timing
+from coterie.sim.environment.event_queue import nanoseconds
+from coterie.sim.environment.host import how_many
+from coterie.sim.environment.network import Faults
 from coterie.sim.errors import SimError
-from coterie.sim.machine.event_queue import nanoseconds
-from coterie.sim.machine.host import how_many
-from coterie.sim.machine.network import Faults
 from coterie.sim.plans.actions import ACTIONS, Action
 from coterie.sim.plans.thresholds import THRESHOLDS, checked
 from coterie.sim.plans.timing_overrides import tuned

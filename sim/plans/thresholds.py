@@ -14,8 +14,8 @@ from threading import RLock
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.errors import SimError
-from coterie.sim.machine.event_queue import nanoseconds
 
 
 class Threshold(NamedTuple):
@@ -29,33 +29,33 @@ class Threshold(NamedTuple):
 
 
 THRESHOLDS: Mapping[str, Threshold] = {
-    "range_hash_min_keys": Threshold("gossip.data.comparisons.FEW_KEYS", 1, 30),
-    "range_keys": Threshold("gossip.data.comparisons.RANGE_KEYS", 2, 12),
-    "fetched_keys": Threshold("gossip.data.comparisons.FETCHED_KEYS", 4, 60),
+    "range_hash_min_keys": Threshold("gossip.replication.range_sync_client.FEW_KEYS", 1, 30),
+    "range_keys": Threshold("gossip.replication.range_sync_client.RANGE_KEYS", 2, 12),
+    "fetched_keys": Threshold("gossip.replication.range_sync_client.FETCHED_KEYS", 4, 60),
     "newcomer_max_keys": Threshold("crdt.leaf_hashes.FEW_HERE", 1, 30),
     "hashed_keys": Threshold(
-        "gossip.data.range_hashes.STEP_KEYS gossip.data.comparisons.STEP_KEYS"
-        " gossip.data.differences.STEP_KEYS",
+        "gossip.replication.range_hashes.STEP_KEYS gossip.replication.range_sync_client.STEP_KEYS"
+        " gossip.replication.range_sync_server.STEP_KEYS",
         8,
         64,
     ),
-    "response_keys": Threshold("gossip.data.differences.ANSWER_KEYS", 8, 64),
-    "bulk_keys": Threshold("gossip.data.differences.BULK_KEYS", 2, 30),
+    "response_keys": Threshold("gossip.replication.range_sync_server.ANSWER_KEYS", 8, 64),
+    "bulk_keys": Threshold("gossip.replication.range_sync_server.BULK_KEYS", 2, 30),
     "truncated_events": Threshold("crdt.store.CUT_AT_ONCE", 2, 30),
-    "baseline_replicas": Threshold("crdt.store.WIDE gossip.data.baselines.WIDE", 1, 4),
-    "direct_datagrams": Threshold("gossip.data.replication.DIRECT_DATAGRAMS", 1, 8),
-    "push_datagrams": Threshold("gossip.data.replication.PUSH_DATAGRAMS", 1, 4),
-    "pruned_keys": Threshold("gossip.data.replication.PRUNED", 1, 10),
-    "expired_keys": Threshold("gossip.data.endings.ENDED_AT_ONCE", 1, 4),
-    "scanned_values": Threshold("gossip.data.rights.LOOKED_AT", 2, 8),
+    "baseline_replicas": Threshold("crdt.store.WIDE gossip.replication.baselines.WIDE", 1, 4),
+    "direct_datagrams": Threshold("gossip.replication.push_pull.DIRECT_DATAGRAMS", 1, 8),
+    "push_datagrams": Threshold("gossip.replication.push_pull.PUSH_DATAGRAMS", 1, 4),
+    "pruned_keys": Threshold("gossip.replication.push_pull.PRUNED", 1, 10),
+    "expired_keys": Threshold("gossip.replication.expiry.ENDED_AT_ONCE", 1, 4),
+    "scanned_values": Threshold("gossip.replication.counter_rights.LOOKED_AT", 2, 8),
     "backup_keys": Threshold("crdt.backup.TAKEN_AT_ONCE crdt.backup.PIECE_KEYS", 2, 30),
-    "admission_requests": Threshold("gossip.admission.ASKED_AT_ONCE", 1, 3),
+    "admission_requests": Threshold("gossip.readiness.ASKED_AT_ONCE", 1, 3),
     "uncached_parts": Threshold("crdt.counter.FEW_PARTS", 1, 3),
-    "repair_after": Threshold("gossip.data.replication.REPAIR_AFTER", 1.0, 5.0),
-    "exited_member_wait": Threshold("gossip.data.stability.ENDED_FOR", 0.5, 5.0),
-    "expired_retention": Threshold("gossip.data.endings.KEEP", 5.0, 20.0),
+    "repair_after": Threshold("gossip.replication.push_pull.REPAIR_AFTER", 1.0, 5.0),
+    "exited_member_wait": Threshold("gossip.replication.stability.ENDED_FOR", 0.5, 5.0),
+    "expired_retention": Threshold("gossip.replication.expiry.KEEP", 5.0, 20.0),
     "clock_trusted_after": Threshold(
-        "gossip.common_clock.EVEN_FOR gossip.common_clock.ASK_EVERY", 5.0, 20.0
+        "gossip.cluster_clock.EVEN_FOR gossip.cluster_clock.ASK_EVERY", 5.0, 20.0
     ),
     "session_key_lifetime": Threshold("gossip.peer.RENEW_AFTER", 20.0, 60.0),
 }

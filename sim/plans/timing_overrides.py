@@ -11,8 +11,8 @@ from dataclasses import fields, replace
 from typing import Any
 
 from coterie.gossip import Timing
+from coterie.sim.environment.event_queue import finite, nanoseconds
 from coterie.sim.errors import SimError
-from coterie.sim.machine.event_queue import finite, nanoseconds
 
 COUNTS = frozenset(
     "indirect_probes gossip_fanout retransmit_mult health_max confirmations verdicts "

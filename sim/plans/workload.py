@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from coterie.sim.machine.random_streams import stream
+from coterie.sim.environment.random_streams import stream
 from coterie.sim.plans.actions import ACTIONS, CHANGES
 from coterie.sim.plans.distributions import amount, between
 from coterie.sim.simulation import Simulation

@@ -13,7 +13,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from coterie.sim.driver import FIRST
-from coterie.sim.machine.byzantine import LIES
+from coterie.sim.environment.byzantine import LIES
 from coterie.sim.partitions import SHAPES
 from coterie.sim.plans.distributions import between, chance
 

@@ -11,8 +11,8 @@ from dataclasses import fields, replace
 from math import ceil, floor
 from typing import Any
 
+from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
-from coterie.sim.machine.faults import Faults
 from coterie.sim.plans.actions import ACTIONS
 from coterie.sim.plans.arguments import WORDS
 from coterie.sim.plans.plan import Plan, Step

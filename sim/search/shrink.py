@@ -20,11 +20,11 @@ from dataclasses import dataclass, replace
 from time import perf_counter
 from typing import Any, TypeVar
 
-from coterie.sim.machine.faults import Faults
+from coterie.sim.environment.faults import Faults
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import play
 from coterie.sim.search import reductions
-from coterie.sim.search.record_fates import noted
+from coterie.sim.search.packet_recording import noted
 
 T = TypeVar("T")
 

@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator
 from random import Random
 
 from coterie.gossip import Timing
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.faults import Faults
-from coterie.sim.machine.random_streams import stream
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.faults import Faults
+from coterie.sim.environment.random_streams import stream
 from coterie.sim.plans.arguments import SIZE_MAX
 from coterie.sim.plans.distributions import amount, between, moment
 from coterie.sim.plans.plan import Plan, Step

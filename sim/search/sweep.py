@@ -23,7 +23,7 @@ from coterie.sim.errors import SimError
 from coterie.sim.plans.crash import NO_CRASH
 from coterie.sim.plans.plan import VERSION
 from coterie.sim.plans.runner import play
-from coterie.sim.search.marks import Marks
+from coterie.sim.search.coverage import Marks
 from coterie.sim.search.swarm import draw
 
 BATCH = 5

@@ -17,7 +17,7 @@ from coterie.node.grpc.values import to_message, v1
 from coterie import BlockingNode
 from coterie.adapters.cachelib import CoterieCache
 from coterie.adapters.shared_values import SharedValues
-from tests.agent.discovery.doors import doors
+from tests.agent.discovery.listeners import doors
 from tests.agent.grpc.calling import Agent, fails
 from tests.agent.http.requests import ask
 from tests.agent.http.served import served

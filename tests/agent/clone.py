@@ -3,8 +3,8 @@
 import runpy
 from random import Random
 
-from coterie.node.machine import Machine
+from coterie.node.system import Machine
 
 drawn = Random(1)
 Machine.entropy = lambda _, size: drawn.randbytes(size)
-runpy.run_module("coterie.cli.tethered", run_name="__main__")
+runpy.run_module("coterie.cli.child_agent", run_name="__main__")

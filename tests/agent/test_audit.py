@@ -19,8 +19,8 @@ from starlette.routing import Route
 
 from coterie.agent.access.tokens import Token
 from coterie.agent.auditing.hash_chain import ChainFile, encoded
+from coterie.agent.auditing.inspection import checked, latest
 from coterie.agent.auditing.log import Audit, audit_at
-from coterie.agent.auditing.reading import checked, latest
 from coterie.agent.http.requests import routing  # noqa: F401  # what `keys` means in a route
 from coterie.agent.http.requests.routing import TOKEN, USER, Routing
 from coterie.agent.server.auditing import Audited

@@ -11,21 +11,14 @@ import trio
 
 from coterie.bench.agents import Agents
 from coterie.cli.demo import cluster as demo
-from coterie.gossip.channel.pairs import HINT_BYTES, INTRODUCED_BYTES, Pair
+from coterie.gossip.encryption.sessions import HINT_BYTES, INTRODUCED_BYTES, Pair
 from coterie.gossip.member import State
+from coterie.gossip.wire.envelope import CALL, HEAD_BYTES, INTRODUCTION, PAIR, Cipher, nonce_of
 from coterie.gossip.wire.messages import Claims, encode_sender
-from coterie.gossip.wire.sealing import (
-    CALL,
-    HEAD_BYTES,
-    INTRODUCTION,
-    PAIR,
-    Cipher,
-    nonce_of,
-)
 from coterie.node import Config, Node
 from coterie.node.driver import clock
-from coterie.node.secret import new_secret
-from coterie.sim.machine.wiretap import said
+from coterie.node.key_derivation import new_secret
+from coterie.sim.environment.wiretap import said
 from tests.agent import recording
 from tests.agent.recording import Member, Relay
 from tests.forked_agents import started_anew
@@ -147,5 +140,5 @@ class Copied(subprocess.Popen):
     """Starts an agent as a copy."""
 
     def __init__(self, words, **options):
-        assert words[:4] == [sys.executable, "-P", "-m", "coterie.cli.tethered"]
+        assert words[:4] == [sys.executable, "-P", "-m", "coterie.cli.child_agent"]
         super().__init__([sys.executable, "-P", str(CLONE), *words[4:]], **options)

@@ -20,7 +20,8 @@ from typing import Any
 import pytest
 import trio
 
-from coterie.agent import daemon, interfaces
+from coterie.agent import daemon
+from coterie.agent import discovery_listeners as interfaces
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
 from coterie.agent.process.listeners import opened
 from coterie.cli.demo.cluster import Agent, Cluster
@@ -276,7 +277,7 @@ def test_a_terminal_that_is_held_with_ctrl_s_holds_no_agent(start: Start, window
 def test_an_agent_on_a_tether_leaves_with_its_program_unless_it_is_released(
     start: Start, tmp_path: Path
 ) -> None:
-    command = [sys.executable, "-P", "-m", "coterie.cli.tethered", *AGENT[5:]]
+    command = [sys.executable, "-P", "-m", "coterie.cli.child_agent", *AGENT[5:]]
     bound, free = (start(*command, stdin=subprocess.PIPE) for _ in range(2))
     until(lambda: (tmp_path / "log").read_text().count("ready:") == 2)
     assert bound.stdin is not None

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator
 
 import pytest
 
-from coterie.gossip.channel.channel import Channel
-from coterie.gossip.wire.sealing import CALL, INTRODUCTION, PAIR, Dropped
-from coterie.node.secret import cluster_key, new_secret
+from coterie.gossip.encryption.secure_channel import Channel
+from coterie.gossip.wire.envelope import CALL, INTRODUCTION, PAIR, Dropped
+from coterie.node.key_derivation import cluster_key, new_secret
 from tests.agent.recording import Member, Recorded, Relay
 from tests.node.waiting import until
 

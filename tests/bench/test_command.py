@@ -13,9 +13,9 @@ import pytest
 
 from coterie.bench import channel, channel_program, crdt, idle, measure, peers
 from coterie.bench.agents import Agents, release
-from coterie.bench.asker import Asker
 from coterie.bench.command import TOPICS, add, aligned, rounded
 from coterie.bench.measure import RUNS, Beside, Figure, in_turns, rates
+from coterie.bench.probe_load import Asker
 from coterie.gossip import Address
 from tests.bench import libraries
 

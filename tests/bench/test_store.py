@@ -17,7 +17,7 @@ from coterie.bench.store_speed import (
     visible,
     writes,
 )
-from coterie.sim.machine.trace import Kind, Record
+from coterie.sim.environment.trace import Kind, Record
 
 
 def quiet(_):

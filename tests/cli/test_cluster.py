@@ -10,8 +10,8 @@ import pytest
 
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.verbs import cluster
-from coterie.cli.verbs.cluster import condition
+from coterie.cli.subcommands import cluster
+from coterie.cli.subcommands.cluster import condition
 from tests.cli.running import Output, failing, printed
 
 

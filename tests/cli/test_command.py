@@ -15,11 +15,11 @@ import pytest
 
 from coterie.cli import command
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.verbs import parser
-from coterie.cli.verbs import verbs as table
+from coterie.cli.subcommands import parser
+from coterie.cli.subcommands import registry as table
 from coterie.node.config import ENVIRONMENT, OTHER_VARIABLES
+from coterie.node.key_derivation import new_secret
 from coterie.node.network import udp
-from coterie.node.secret import new_secret
 from coterie.node.storage.disk import Disk
 from tests.cli.running import Output, failing, printed, run
 
@@ -87,7 +87,7 @@ MODULES = {module for group in table.GROUPS.values() for module in group} - {tab
 @pytest.mark.parametrize("module", sorted(MODULES))
 def test_the_table_says_where_each_verb_is(module: str) -> None:
     added = parser.Parser().add_subparsers()
-    importlib.import_module(f"coterie.cli.verbs.{module}").add(added)
+    importlib.import_module(f"coterie.cli.subcommands.{module}").add(added)
     listed = " ".join(group.get(module, "") for group in table.GROUPS.values()).split()
     assert sorted(added.choices) == sorted(listed)
 

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from coterie.cli.verbs import completion
+from coterie.cli.subcommands import completion
 from tests.cli.running import printed, run
 from tests.programs import need
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coterie.cli.command import main
-from coterie.node.secret import new_secret
+from coterie.node.key_derivation import new_secret
 from coterie.node.storage.disk import Disk
 from tests.agent.certificates import authority, signed
 

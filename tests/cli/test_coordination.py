@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 
-from coterie.cli.verbs.messaging import words
+from coterie.cli.subcommands.messaging import words
 from tests.cli.running import failing, printed, run
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.verbs.data import typed
+from coterie.cli.subcommands.data import typed
 from tests.cli.running import Output, failing, printed
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from coterie.cli.demo import story
+from coterie.cli.demo import scenario as story
 from coterie.cli.demo.cluster import LEAVE_SECONDS_MAX, Cluster, DemoError
 from coterie.cli.demo.workload import Expected, compare, installed_packages, readme_words, words
 from tests.node.waiting import until

@@ -21,8 +21,9 @@ from coterie.agent.client import AgentProblemError
 from coterie.agent.diagnosis import findings
 from coterie.agent.diagnosis.findings import Finding
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.diagnosis import silence, top
-from coterie.cli.verbs import diagnosis
+from coterie.cli.diagnosis import offline_checks as silence
+from coterie.cli.diagnosis import top
+from coterie.cli.subcommands import diagnosis
 from tests.cli.running import Output, failing, printed, run
 from tests.node.waiting import until
 

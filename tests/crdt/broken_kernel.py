@@ -13,7 +13,7 @@ from coterie.crdt.codec import encode
 from coterie.crdt.context import Span
 from coterie.crdt.fragment import NOTHING, Entry, Fragment, Mark, closing, dots
 from coterie.crdt.kernel import Kernel
-from coterie.crdt.order import KeyOrder
+from coterie.crdt.key_index import KeyOrder
 from coterie.crdt.store_format import STORE
 
 

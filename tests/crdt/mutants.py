@@ -29,13 +29,13 @@ from tests.crdt import (
     test_flag,
     test_kernel,
     test_lwwmap,
-    test_order,
     test_ormap,
     test_orset,
     test_registers,
     test_store,
     test_sync_model,
 )
+from tests.crdt import test_key_index as test_order
 
 SETTINGS = "_hypothesis_internal_use_settings"
 """Where Hypothesis keeps the settings of a test; without it, what follows would just be slower."""

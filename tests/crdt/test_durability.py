@@ -15,7 +15,7 @@ from tests.crdt.cluster import Cluster, Step, held, leaf_key, make, pull, steps
 from tests.crdt.corruption import mutated
 from tests.crdt.disk import Disk, loaded
 from tests.crdt.messages import message
-from tests.test_calls import Calls
+from tests.test_call_budgets import Calls
 
 
 @given(st.lists(steps, max_size=60), st.data())

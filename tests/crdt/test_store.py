@@ -12,7 +12,7 @@ from coterie.crdt import CrdtError, Delta, HybridClock, LWWMap, MVRegister, ORSe
 from coterie.crdt.batch import MISSING_KEYS
 from coterie.crdt.context import Span
 from coterie.crdt.fragment import NOTHING, Mark
-from coterie.crdt.order import SORTED_AT_ONCE as STEP
+from coterie.crdt.key_index import SORTED_AT_ONCE as STEP
 from coterie.crdt.store import parse_key
 from coterie.crdt.store_format import FRAGMENT_EVENTS_MAX, decode_fragment
 from tests.crdt.cluster import SIZE, Cluster, Step, leaf_key, make, pull, steps

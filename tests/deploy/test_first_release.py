@@ -12,7 +12,7 @@ import pytest
 
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import READY
-from coterie.node.secret import new_secret
+from coterie.node.key_derivation import new_secret
 from tests.deploy.container import ROOT
 from tests.node.waiting import until
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.agent.process.supervisor import Supervisor
+from coterie.agent.process.systemd import Supervisor
 
 ROOT = Path(__file__).parents[2]
 UNIT = ROOT / "deploy" / "systemd" / "coterie.service"

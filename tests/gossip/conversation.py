@@ -40,9 +40,10 @@ from coterie.gossip import (
 from coterie.gossip.effects import Trouble
 from coterie.gossip.identity import Identity
 from coterie.gossip.member import PROTOCOL, Claim, State
+from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.gossip.members.quorum import Expected
 from coterie.gossip.members.reconnect import CommonPorts
-from coterie.gossip.members.roaming import AddressFrom
+from coterie.gossip.wire.envelope import CALL, Sealer, decode_notice
 from coterie.gossip.wire.messages import (
     HASH_BYTES,
     Ack,
@@ -59,8 +60,7 @@ from coterie.gossip.wire.messages import (
     encode_datagram,
     encode_sender,
 )
-from coterie.gossip.wire.sealing import CALL, Sealer, decode_notice
-from coterie.sim.machine.wiretap import Wiretap
+from coterie.sim.environment.wiretap import Wiretap
 from tests.gossip.frames import frame
 
 SECOND = 1_000_000_000

@@ -8,12 +8,12 @@ from typing import Any
 from coterie.gossip import Address, Timing
 from coterie.gossip.member import Claim, Destination, Recipient, State
 from coterie.gossip.members.suspicion import Suspicion
+from coterie.gossip.probing.port_unreachable import Refusals
 from coterie.gossip.probing.prober import Prober
-from coterie.gossip.probing.refusals import Refusals
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.messages import Message, Nack
+from tests.gossip.components import Ear, shared, table_of
 from tests.gossip.conversation import SECOND, WALL, accused, claim, identity, where
-from tests.gossip.machines import Ear, shared, table_of
 
 TIMING = Timing.lan()
 ORIGIN = Recipient(Address("10.5.5.5", 5))

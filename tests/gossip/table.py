@@ -10,8 +10,8 @@ from coterie.gossip.coordinates import Vivaldi
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.timers import Timers
+from tests.gossip.components import Ear
 from tests.gossip.conversation import SECOND, accused, claim, identity, resigned
-from tests.gossip.machines import Ear
 
 ALIVE, SUSPECT, FAILED, LEFT = State
 ME = claim("me", address=Address("10.0.0.1", 1), epoch=5)

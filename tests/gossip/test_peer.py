@@ -16,6 +16,7 @@ from coterie.crdt.fragment import Fragment
 from coterie.crdt.store_format import STORE
 from coterie.gossip import Address, Peer, dispatch
 from coterie.gossip.member import OLDEST, PROTOCOL, Claim, State
+from coterie.gossip.wire.envelope import MAX_DATAGRAM, MAX_PLAIN, OVERHEAD, encode_notice
 from coterie.gossip.wire.fields import U64
 from coterie.gossip.wire.messages import (
     BUCKETS,
@@ -33,7 +34,6 @@ from coterie.gossip.wire.messages import (
     Table,
     Want,
 )
-from coterie.gossip.wire.sealing import MAX_DATAGRAM, MAX_PLAIN, OVERHEAD, encode_notice
 from tests.gossip.conversation import (
     SECOND,
     WALL,

@@ -8,6 +8,7 @@ from __future__ import annotations
 from itertools import chain
 
 from coterie.gossip import Address, Peer, Transmit
+from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.gossip.wire.messages import (
     BUCKETS,
     Buckets,
@@ -17,7 +18,6 @@ from coterie.gossip.wire.messages import (
     Pull,
     Want,
 )
-from coterie.gossip.wire.sealing import MAX_DATAGRAM
 from tests.gossip.conversation import Conversation, claim
 from tests.gossip.frames import frame
 

@@ -11,7 +11,7 @@ from coterie.crdt import CrdtError
 from coterie.node import NodeError
 from coterie.node.batches import batch_in_turn
 from coterie.node.subscriptions import CounterChanged, Snapshot
-from tests.node.hosted.test_blocking import config
+from tests.node.threaded.test_blocking import config
 from tests.node.waiting import until
 
 

@@ -15,9 +15,9 @@ import trio
 
 from coterie.gossip import Address, Peer, Timing, Transmit
 from coterie.node import Config, Node
+from coterie.node.key_derivation import cluster_key
 from coterie.node.network import error_queue
 from coterie.node.network.udp import bind
-from coterie.node.secret import cluster_key
 
 pytestmark = pytest.mark.skipif(not error_queue.AVAILABLE, reason="only Linux has error queues")
 

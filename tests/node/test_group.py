@@ -15,12 +15,12 @@ import trio
 from coterie.gossip import Timing
 from coterie.node import BlockingNode, Config, Node, StartError
 from coterie.node.durations import NS
-from coterie.node.processes import places
-from coterie.node.processes import shared_directory as parts_module
-from coterie.node.processes.group_folders import folder_name, group_folders
-from coterie.node.processes.places import Places
+from coterie.node.local_group import shared_data_dir as parts_module
+from coterie.node.local_group import slots as places
+from coterie.node.local_group.runtime_dirs import folder_name, group_folders
+from coterie.node.local_group.slots import Places
 from tests.node import test_node
-from tests.node.hosted.test_forks import in_child
+from tests.node.threaded.test_forks import in_child
 from tests.node.waiting import until
 from tests.node.workers import FORKS, Worker, clean_up, meet
 

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 import trio
 
-from coterie.gossip import Address, admission
+from coterie.gossip import Address
+from coterie.gossip import readiness as admission
 from coterie.gossip.timing import SECOND
 from coterie.node import Config, Node, SyncTimeout
 from coterie.node.errors import ConfigError

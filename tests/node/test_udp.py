@@ -238,7 +238,7 @@ def test_a_node_says_that_its_machine_has_lost_its_address():
     code = """
         import json, logging, subprocess, trio
         from coterie.node import Config, Node
-        from coterie.node.secret import new_secret
+        from coterie.node.key_derivation import new_secret
 
         async def main():
             said = []

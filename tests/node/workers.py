@@ -8,7 +8,7 @@ import subprocess
 import sys
 from tempfile import TemporaryDirectory
 
-from coterie.node.processes.group_folders import group_folders
+from coterie.node.local_group.runtime_dirs import group_folders
 from tests.node.waiting import until
 
 PROGRAM = """

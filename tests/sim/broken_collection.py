@@ -1,16 +1,17 @@
 """Mutants of garbage collection: counter lanes, tombstones, expiry and rights. See `mutants`.
 
-The numbers refer to the rules in `coterie.gossip.data.lanes`.
+The numbers refer to the rules in `coterie.gossip.replication.lanes`.
 """
 
 from coterie.crdt.lanes import LaneWriter
-from coterie.gossip.common_clock import CommonClock
-from coterie.gossip.coordination.quotas import Quotas
-from coterie.gossip.data import absences, endings
-from coterie.gossip.data.absences import Absences
-from coterie.gossip.data.lanes import YES, Lanes
-from coterie.gossip.data.rights import Rights
-from coterie.gossip.data.stability import Stability
+from coterie.gossip.cluster_clock import CommonClock
+from coterie.gossip.coordination.quota_grants import Quotas
+from coterie.gossip.replication import absences
+from coterie.gossip.replication import expiry as endings
+from coterie.gossip.replication.absences import Absences
+from coterie.gossip.replication.counter_rights import Rights
+from coterie.gossip.replication.lanes import YES, Lanes
+from coterie.gossip.replication.stability import Stability
 
 
 def wrap(patch, cls, name, then):

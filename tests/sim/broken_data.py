@@ -10,7 +10,7 @@ from coterie.crdt.batch import Missing
 from coterie.crdt.counter import _Row
 from coterie.crdt.fragment import NOTHING, Entry, Fragment, Mark, join_entries
 from coterie.crdt.kernel import Kernel
-from coterie.gossip.data.comparisons import Comparisons
+from coterie.gossip.replication.range_sync_client import Comparisons
 from tests.crdt import broken_kernel
 
 

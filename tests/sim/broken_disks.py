@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from coterie.node.storage import disk
-from coterie.node.storage.sealed import DiskKey
+from coterie.node.storage.encryption import DiskKey
 
 
 def shows_the_secret(patch: Any) -> None:
@@ -24,7 +24,7 @@ def leaves_traces(patch: Any) -> None:
     patch.setattr(disk, "seal_former", lambda *_: None)
 
 
-_T = "tests/node/test_sealed.py::"
+_T = "tests/node/test_encryption_at_rest.py::"
 
 NOTICED = {
     shows_the_secret: _T + "test_nothing_is_readable_on_a_sealed_disk[False]",

@@ -15,11 +15,8 @@ from coterie.gossip import (
     MemberRecovered,
     MemberUpdated,
 )
-from coterie.gossip.channel.channel import Channel
-from coterie.gossip.data import comparisons
-from coterie.gossip.data.endings import Endings
-from coterie.gossip.data.replication import Replication
-from coterie.gossip.health import Health
+from coterie.gossip.encryption.secure_channel import Channel
+from coterie.gossip.local_health import Health
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members import membership
 from coterie.gossip.members.membership import Membership
@@ -32,9 +29,12 @@ from coterie.gossip.peer import _Exchange
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.probing.probe_order import ProbeOrder
 from coterie.gossip.probing.prober import Prober
+from coterie.gossip.replication import range_sync_client as comparisons
+from coterie.gossip.replication.expiry import Endings
+from coterie.gossip.replication.push_pull import Replication
 from coterie.gossip.timing import SECOND, Timing
 from coterie.gossip.wire import claims
-from coterie.gossip.wire.sealing import PAIR, Cipher
+from coterie.gossip.wire.envelope import PAIR, Cipher
 
 
 def no_refutation(patch: Any) -> None:
@@ -347,9 +347,9 @@ def what_is_not_sent_is_the_same(patch: Any) -> None:
 
 _A = "tests/gossip/members/test_accusations.py::"
 _S = "tests/gossip/members/test_suspicion.py::"
-_C = "tests/gossip/data/test_comparisons.py::"
+_C = "tests/gossip/replication/test_range_sync.py::"
 _W = "tests/gossip/probing/test_witnesses.py::"
-_E = "tests/gossip/data/test_endings.py::"
+_E = "tests/gossip/replication/test_expiry.py::"
 
 NOTICED = {
     believes_any_accuser: _A

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from coterie.gossip.coordination.counts import Counts
-from coterie.gossip.coordination.quotas import Quotas
-from coterie.gossip.coordination.shares import Shares
+from coterie.gossip.coordination.quota_borrowing import Shares
+from coterie.gossip.coordination.quota_grants import Quotas
+from coterie.gossip.coordination.rate_counters import Counts
 from coterie.gossip.member import Claim
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.messages import QuotasOf, ShareOf, ShareWanted
@@ -19,7 +19,7 @@ def counts_for_itself(patch: Any) -> None:
 
 def tells_seldom(patch: Any) -> None:
     """Counts are published every second."""
-    patch.setattr("coterie.gossip.coordination.counts.EVERY", SECOND)
+    patch.setattr("coterie.gossip.coordination.rate_counters.EVERY", SECOND)
 
 
 def forgets_its_promises(patch: Any) -> None:
@@ -108,8 +108,8 @@ def uses_windows_again(patch: Any) -> None:
     patch.setattr(Quotas, "_promise", promises)
 
 
-_C = "tests/gossip/coordination/test_counts.py::"
-_E = "tests/gossip/coordination/test_shares.py::"
+_C = "tests/gossip/coordination/test_rate_counters.py::"
+_E = "tests/gossip/coordination/test_quota_borrowing.py::"
 
 NOTICED = {
     tells_seldom: _C + "test_members_let_through_at_most_what_was_under_way_beside_the_rate[1]",

@@ -4,10 +4,11 @@
 
 from functools import partial
 
-from coterie.gossip.sharding import requests, shards
+from coterie.gossip.sharding import coordinator as requests
+from coterie.gossip.sharding import rebalancing as shards
+from coterie.gossip.sharding.coordinator import Requests
 from coterie.gossip.sharding.placement import Placement
-from coterie.gossip.sharding.requests import Requests
-from coterie.gossip.sharding.shards import Copy, Shards
+from coterie.gossip.sharding.rebalancing import Copy, Shards
 
 
 def drops_at_once(patch):

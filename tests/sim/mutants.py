@@ -23,9 +23,9 @@ from tests.sim import broken_coordination as coordination
 from tests.sim import broken_data as data
 from tests.sim import broken_gossip as gossip
 from tests.sim import broken_limits as limits
+from tests.sim import broken_messaging as speech
 from tests.sim import broken_services as services
 from tests.sim import broken_sharding as sharding
-from tests.sim import broken_speech as speech
 
 SEEDS = 500
 """Limit on the seeds until a mutant is caught."""

@@ -15,12 +15,12 @@ from typing import Any
 import trio
 
 from coterie.gossip import Address
-from coterie.node.machine import Machine
 from coterie.node.network.error_queue import Errors
 from coterie.node.network.udp import bind
+from coterie.node.system import Machine
 from coterie.sim import Faults
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.network import Network
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.network import Network
 
 PORT = Struct("!H")
 LOOPBACK = "127.0.0.1"

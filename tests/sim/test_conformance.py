@@ -16,11 +16,11 @@ import pytest
 import trio
 
 from coterie.node import Config, Node
-from coterie.node.machine import place
+from coterie.node.system import place
 from coterie.sim import Faults, Simulation
 from coterie.sim.app import SimulatedCluster, run
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.trace import Kind, Record
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.trace import Kind, Record
 from tests.sim.relay import Relay, RelayedMachine
 
 COMPARED = (Kind.DELIVER, Kind.LOSE, Kind.MEMBER)

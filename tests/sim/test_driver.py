@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.sim import SimError, Simulation
-from coterie.sim.machine.host import INBOX_MAX
+from coterie.sim.environment.host import INBOX_MAX
 
 
 def formed(nodes: int = 3) -> Simulation:

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.gossip import Timing
 from coterie.sim import Simulation
-from coterie.sim.machine.event_queue import SECOND
+from coterie.sim.environment.event_queue import SECOND
 
 
 def bound(timing: Timing, members: int) -> float:

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from tests.marks import few
-from tests.sim import broken_channel, broken_disks, broken_gossip, broken_limits
+from tests.sim import broken_disks, broken_gossip, broken_limits
+from tests.sim import broken_encryption as broken_channel
 
 ROOT = Path(__file__).parents[2]
 DEFECTS = broken_gossip, broken_limits, broken_channel, broken_disks

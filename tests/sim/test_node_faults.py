@@ -9,7 +9,7 @@ import pytest
 
 from coterie.gossip import MemberFailed
 from coterie.sim import Faults, SimError, Simulation
-from coterie.sim.machine.trace import NOBODY, Kind
+from coterie.sim.environment.trace import NOBODY, Kind
 
 
 def converged(sim: Simulation) -> bool:

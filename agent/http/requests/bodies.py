@@ -20,12 +20,12 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Message, Receive, Scope, Send
 
-from coterie.agent.http.requests.described import Schema
 from coterie.agent.http.requests.problems import Problem
+from coterie.agent.http.requests.schemas import Schema
 from coterie.crdt.values import element_to_key
 from coterie.node.durations import seconds
-from coterie.node.plain import plain as plain  # noqa: PLC0414  # the routes have it from here
-from coterie.node.plain import plain_key as plain_key  # noqa: PLC0414  # likewise
+from coterie.node.json_values import plain as plain  # noqa: PLC0414
+from coterie.node.json_values import plain_key as plain_key  # noqa: PLC0414
 
 U = TypeVar("U")
 

@@ -34,7 +34,7 @@ from starlette.responses import Response, StreamingResponse
 from coterie.agent.http.requests.problems import Problem
 from coterie.crdt import LWWMap
 from coterie.crdt.store import INTERNAL
-from coterie.node import inner
+from coterie.node import internal_api as inner
 from coterie.node.node import Node
 
 REQUESTS_MAX = 100_000

@@ -24,8 +24,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from coterie.agent.access import tokens
 from coterie.agent.access.tokens import Token, TokenFile
 from coterie.agent.http.requests.bodies import once, parse_json
-from coterie.agent.http.requests.described import WAITS, Details, F
 from coterie.agent.http.requests.problems import Problem
+from coterie.agent.http.requests.schemas import WAITS, Details, F
 from coterie.crdt import CrdtError
 from coterie.node.errors import DiskError, NodeBusy, NodeClosed
 from coterie.node.node import Node

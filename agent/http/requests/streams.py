@@ -15,7 +15,7 @@ import trio
 from starlette.responses import Response
 
 from coterie.agent.http.requests.bodies import Stream, plain_key, shown
-from coterie.agent.http.requests.objects import event_object, instance_object
+from coterie.agent.http.requests.serializers import event_object, instance_object
 from coterie.gossip import MemberEvent, UserEvent, UserEventsLost
 from coterie.node.coordination.presence import Arrived, Departed
 from coterie.node.errors import NodeClosed

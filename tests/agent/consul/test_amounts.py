@@ -4,10 +4,10 @@ from functools import partial
 
 import trio
 
-from coterie.agent.consul import answers
-from coterie.agent.consul.answers import AnswerCache, Changes, Found
-from coterie.agent.consul.questions import _places
-from tests.agent.discovery.doors import doors, until
+from coterie.agent.consul import blocking_queries as answers
+from coterie.agent.consul.blocking_queries import AnswerCache, Changes, Found
+from coterie.agent.consul.endpoints import _places
+from tests.agent.discovery.listeners import doors, until
 
 
 async def test_all_keys_with_a_prefix_are_deleted_however_many_there_are():

@@ -13,9 +13,9 @@ import trio
 from coterie import Config, Node
 from coterie.agent.access import tokens
 from coterie.agent.consul import application
-from coterie.agent.consul.answers import AnswerCache, Changes, Found
+from coterie.agent.consul.blocking_queries import AnswerCache, Changes, Found
 from coterie.node.service_definitions import CHECKS_MAX
-from tests.agent.discovery.doors import doors, parked, received, until
+from tests.agent.discovery.listeners import doors, parked, received, until
 
 WEB = {"Name": "web", "ID": "web/1", "Port": 80, "Tags": ["x", "y"], "Meta": {"zone": "eu"}}
 A_LINK = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}

@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 import pytest
 import trio
 
-from tests.agent.discovery.doors import doors
+from tests.agent.discovery.listeners import doors
 from tests.agent.discovery.test_clients import free_ports, get
 
 CONSUL = shutil.which("consul")

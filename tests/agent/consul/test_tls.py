@@ -7,7 +7,7 @@ import trio
 
 from coterie.agent.access import tokens
 from tests.agent.certificates import authority, signed
-from tests.agent.discovery.doors import doors, parked, until
+from tests.agent.discovery.listeners import doors, parked, until
 from tests.agent.http.elsewhere import ADDRESSES, from_outside
 from tests.node.test_udp import networks
 

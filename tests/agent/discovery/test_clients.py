@@ -26,7 +26,7 @@ import pytest
 import trio
 
 from coterie.agent.consul.application import Application
-from tests.agent.discovery.doors import doors, parked, until
+from tests.agent.discovery.listeners import doors, parked, until
 from tests.programs import need
 
 PAGE = Path(__file__).parents[3] / "docs" / "instead-of-consul.md"
@@ -43,7 +43,7 @@ A_DAY_AGO = """
 import runpy, time
 ns, seconds = time.time_ns, time.time
 time.time_ns, time.time = lambda: ns() - 86400 * 10**9, lambda: seconds() - 86400
-runpy.run_module("coterie.cli.tethered", run_name="__main__", alter_sys=True)
+runpy.run_module("coterie.cli.child_agent", run_name="__main__", alter_sys=True)
 """
 """Starts an agent whose clock is a day late."""
 
@@ -101,7 +101,7 @@ class Host:
     def start(self, *through):
         """Start the agent; `through` is how Python is called."""
         ports = {"bind": self.gossip, "http": self.http, "dns": self.dns, "consul": self.consul}
-        command = [sys.executable, "-P", *(through or ["-m", "coterie.cli.tethered"])]
+        command = [sys.executable, "-P", *(through or ["-m", "coterie.cli.child_agent"])]
         command += ["--name", self.name, "--profile", "local", "--fault-injection"]
         command += ["--data-dir", str(self.folder / self.name)]
         for door, port in ports.items():

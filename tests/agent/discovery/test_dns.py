@@ -19,10 +19,10 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.agent.dns import answers as dns_answers
+from coterie.agent.dns import responder as dns_answers
 from coterie.agent.dns import zone as dns_zone
 from coterie.node.discovery.registry import Services
-from tests.agent.discovery.doors import doors, until
+from tests.agent.discovery.listeners import doors, until
 
 
 async def ask(agent, name, kind="A", *, tcp=False, payload=None, host=None):

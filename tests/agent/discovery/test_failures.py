@@ -5,8 +5,8 @@ import dns.rcode
 import trio
 
 from coterie.agent.consul.application import Application
-from coterie.agent.consul.questions import Request
-from coterie.agent.dns.answers import Responder
+from coterie.agent.consul.endpoints import Request
+from coterie.agent.dns.responder import Responder
 from coterie.agent.dns.zone import Zone
 from coterie.gossip import MemberFailed
 from coterie.sim.app import SimulatedCluster, run

@@ -10,9 +10,10 @@ import trio
 from coterie import Config, Node
 from coterie.agent.access import tokens
 from coterie.crdt import OverLimit
-from coterie.node import ConfigError, inner
+from coterie.node import ConfigError
+from coterie.node import internal_api as inner
 from coterie.node import service_definitions as definitions
-from tests.agent.discovery.doors import doors, until
+from tests.agent.discovery.listeners import doors, until
 from tests.node.discovery.test_registry import until_seen
 from tests.node.test_node import config
 

@@ -7,12 +7,12 @@ import grpc
 import pytest
 import trio
 
+from coterie.agent.auditing.inspection import latest
 from coterie.agent.auditing.log import audit_at
-from coterie.agent.auditing.reading import latest
 from coterie.agent.consul import application
-from coterie.agent.consul.questions import Routes
+from coterie.agent.consul.endpoints import Routes
 from coterie.agent.grpc import service
-from tests.agent.discovery.doors import doors
+from tests.agent.discovery.listeners import doors
 from tests.agent.grpc.calling import with_agent
 from tests.agent.http.served import served
 

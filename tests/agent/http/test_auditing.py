@@ -8,10 +8,10 @@ import grpc
 import pytest
 import trio
 
+from coterie.agent.auditing.inspection import latest
 from coterie.agent.auditing.log import audit_at
-from coterie.agent.auditing.reading import latest
 from coterie.agent.client import AgentProblemError, Client
-from tests.agent.discovery.doors import doors
+from tests.agent.discovery.listeners import doors
 from tests.agent.grpc.calling import fails, with_agent
 from tests.agent.http.served import served
 

@@ -17,7 +17,7 @@ from coterie.agent.http.requests.streams import texts
 from coterie.agent.http.watching import Told
 from coterie.agent.server.application import AgentRoutes
 from coterie.cli.demo.cluster import Agent
-from coterie.crdt.order import SORTED_AT_ONCE as STEP
+from coterie.crdt.key_index import SORTED_AT_ONCE as STEP
 from coterie.node import Config, Node
 from coterie.node.subscriptions import InParts
 from tests.agent.http.requests import ask, refused, value

@@ -13,7 +13,7 @@ import trio
 from coterie.agent.daemon import serve
 from coterie.agent.process.listeners import opened
 from coterie.agent.server import application as server
-from coterie.agent.server import entrance
+from coterie.agent.server import middleware as entrance
 from coterie.node import Config
 from tests.agent.http.elsewhere import ADDRESSES, from_outside
 from tests.node.test_udp import networks

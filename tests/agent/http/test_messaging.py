@@ -15,7 +15,7 @@ import pytest
 
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.verbs.messaging import condition, words
+from coterie.cli.subcommands.messaging import condition, words
 
 
 def coterie(agent: Agent, *words: str) -> subprocess.CompletedProcess[str]:

@@ -18,8 +18,8 @@ import trio
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.access.tokens import new
 from coterie.agent.client import AgentUnreachableError, Client
-from coterie.cli.diagnosis import silence
-from coterie.cli.diagnosis.silence import Ports
+from coterie.cli.diagnosis import offline_checks as silence
+from coterie.cli.diagnosis.offline_checks import Ports
 from coterie.node import ConfigError
 from tests.agent.certificates import authority, openssl, signed
 from tests.agent.http.elsewhere import ADDRESSES, from_outside

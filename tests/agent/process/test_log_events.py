@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from coterie.agent.handlers import missing
+from coterie.agent.command_handlers import missing
 from coterie.agent.process.log_events import EVENTS, FORMER, OTHER, SENTENCES, event_of
 from coterie.agent.process.log_stream import MISSING
 from coterie.gossip import Address, Member, MemberEvent
 from coterie.gossip.effects import NameConflict, Trouble
 from coterie.node.config import Config
-from coterie.node.troubles import WORDS, conflict, sentence
+from coterie.node.warning_messages import WORDS, conflict, sentence
 
 ROOT = Path(__file__).parents[3]
 LEVELS = {"info", "warning", "error", "exception", "critical"}
@@ -36,7 +36,7 @@ def sentences():
     for path in sorted(
         path for house in ("node", "agent", "cli") for path in (ROOT / house).rglob("*.py")
     ):
-        if "hosted" in path.parts:  # an agent has no such node
+        if "threaded" in path.parts:  # an agent has no such node
             continue
         tree = ast.parse(path.read_text("utf-8"))
         named = {}

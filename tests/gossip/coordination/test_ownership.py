@@ -10,9 +10,9 @@ from coterie.gossip.coordination.ownership import Choice, Ownership
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import Timing
 from coterie.gossip.wire.query_filter import where
+from tests.gossip.components import table_of
 from tests.gossip.conversation import claim, identity
 from tests.gossip.conversation import where as address_of
-from tests.gossip.machines import table_of
 
 KEYS = [f"key {number}" for number in range(4000)]
 

@@ -1,6 +1,6 @@
 """Names of leaderships and topics of presence that nobody uses any more are forgotten."""
 
-from coterie.gossip.common_clock import EVEN_FOR
+from coterie.gossip.cluster_clock import EVEN_FOR
 from coterie.gossip.coordination.elections import REMEMBERED
 from tests.gossip.conversation import SECOND, Conversation
 

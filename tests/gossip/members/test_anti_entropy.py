@@ -8,8 +8,8 @@ from coterie.gossip import Timing
 from coterie.gossip.member import Claim, Recipient, State
 from coterie.gossip.members.anti_entropy import AntiEntropy
 from coterie.gossip.wire.messages import CLAIMS_MAX, Ack, Buckets, Claims, encode_seen
+from tests.gossip.components import shared
 from tests.gossip.conversation import SECOND, WALL, Conversation, claim, hashes, resigned
-from tests.gossip.machines import shared
 from tests.gossip.table import LAN, ME, Table
 
 

@@ -9,8 +9,8 @@ from coterie.gossip.member import Claim, State
 from coterie.gossip.members.dissemination import URGENT_INTERVAL, URGENT_ROUNDS, Dissemination
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
+from tests.gossip.components import shared, table_of
 from tests.gossip.conversation import accused, claim, identity, where
-from tests.gossip.machines import shared, table_of
 
 TIMING = Timing.lan()
 

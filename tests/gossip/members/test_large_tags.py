@@ -12,9 +12,9 @@ from coterie.gossip.member import MAX_TAGS, MAX_TAGS_BYTES, State
 from coterie.gossip.members.tag_cache import hash_of
 from coterie.gossip.members.tag_sync import encoded
 from coterie.gossip.timing import SECOND, Timing
+from coterie.gossip.wire.envelope import CALL
 from coterie.gossip.wire.messages import Claims, TagsOf, TagsWanted
 from coterie.gossip.wire.query_filter import where as selection
-from coterie.gossip.wire.sealing import CALL
 from tests.gossip.conversation import WALL, Conversation, Puppet, claim, resigned, where
 from tests.gossip.frames import frame
 from tests.gossip.members.test_tag_sync import seen

@@ -11,8 +11,8 @@ from coterie.gossip.members.membership import Membership
 from coterie.gossip.probing.coordinate_client import BURST, COST, RETELL, CoordinateClient
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.messages import Ack, Position, Probe
+from tests.gossip.components import table_of
 from tests.gossip.conversation import Conversation, claim, hashes, identity, where
-from tests.gossip.machines import table_of
 
 ORIGIN = Coordinate()
 THERE = Coordinate((0.010, *[0.0] * 7), error=0.1)

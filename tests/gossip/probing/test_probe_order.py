@@ -14,8 +14,8 @@ from coterie.gossip.member import State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.probing.probe_order import ROUNDS, ProbeOrder, _position
 from coterie.gossip.timers import Timers
+from tests.gossip.components import table_of
 from tests.gossip.conversation import claim, identity
-from tests.gossip.machines import table_of
 
 
 def view(me: str, names: list[str]) -> Membership:

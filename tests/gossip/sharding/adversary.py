@@ -21,8 +21,8 @@ from coterie.crdt.context import CausalContext
 from coterie.crdt.keys import encode_key
 from coterie.crdt.values import DELETED, unpack
 from coterie.gossip import Timing
+from coterie.gossip.sharding.coordinator import ABSENT_OR_FOUND, OWN
 from coterie.gossip.sharding.placement import SHARDS, shard_of
-from coterie.gossip.sharding.requests import ABSENT_OR_FOUND, OWN
 from tests.gossip.conversation import SECOND, Conversation, where
 
 KEYS = [f"key {n}" for n in range(36)]

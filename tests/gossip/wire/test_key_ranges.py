@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.key_ranges import SHARED_MAX, pack_bounds, unpack_bounds
-from coterie.gossip.wire.sealing import Dropped
 
 LONG = b"x" * 2 * SHARED_MAX
 keys = st.binary(max_size=4) | st.binary(max_size=3).map(LONG.__add__)

@@ -17,6 +17,7 @@ from coterie.gossip import Address
 from coterie.gossip.coordinates import DIMENSIONS, ERROR_MAX, HEIGHT_MIN, Coordinate
 from coterie.gossip.member import MAX_TAGS, RIDING_TAGS, RIDING_TAGS_BYTES, Claim, State, canonical
 from coterie.gossip.wire.claims import MAX_MORE, encode_claim
+from coterie.gossip.wire.envelope import MAX_PLAIN, Dropped
 from coterie.gossip.wire.fields import U32, U64
 from coterie.gossip.wire.messages import (
     BUCKETS,
@@ -63,7 +64,6 @@ from coterie.gossip.wire.messages import (
     number_of,
 )
 from coterie.gossip.wire.query_filter import MAX_WHERE_BYTES, Condition, Where
-from coterie.gossip.wire.sealing import MAX_PLAIN, Dropped
 from coterie.gossip.wire.user_messages import (
     MAX_EVENT_BYTES,
     MAX_HEADS,

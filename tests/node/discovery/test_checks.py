@@ -5,8 +5,9 @@ import trio
 
 from coterie import Node
 from coterie.node import service_definitions as definitions
-from coterie.node.discovery import checks, probes
-from coterie.node.machine import Machine
+from coterie.node.discovery import check_runners as probes
+from coterie.node.discovery import checks
+from coterie.node.system import Machine
 from tests.node.test_node import config, until
 
 RESULTS = {"p": "passing", "w": "warning", "c": "critical"}

@@ -9,7 +9,7 @@ from coterie.sim.canaries import CANARIES
 from coterie.sim.plans.actions import ACTIONS
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.runner import play
-from coterie.sim.search.marks import BEFELL, Marks
+from coterie.sim.search.coverage import BEFELL, Marks
 from coterie.sim.search.swarm import draw
 from tests.sim.plans import drawn
 

@@ -22,9 +22,9 @@ import pytest
 from coterie.gossip.wire.messages import Delta
 from coterie.sim.analysis import report as module
 from coterie.sim.analysis.report import described, head, page, picture, report
+from coterie.sim.environment.faults import Faults
+from coterie.sim.environment.trace import Kind, Record
 from coterie.sim.errors import InvariantViolation
-from coterie.sim.machine.faults import Faults
-from coterie.sim.machine.trace import Kind, Record
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome, play
 from tests.gossip.wire.test_messages import GOLDEN

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from coterie.sim.analysis.timeline import Reader, concerned, concerning, failure, told
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.trace import NOBODY, Kind, Record
+from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import InvariantViolation
-from coterie.sim.machine.event_queue import SECOND
-from coterie.sim.machine.trace import NOBODY, Kind, Record
-from coterie.sim.machine.wiretap import Wiretap
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import play
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coterie.sim.analysis.timeline import around, first_difference
-from coterie.sim.machine.trace import Kind, Record
+from coterie.sim.environment.trace import Kind, Record
 
 LOG = [Record(at, Kind.WAKE, at % 3, -1, b"", at - 1) for at in range(9)]
 

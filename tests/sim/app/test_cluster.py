@@ -25,7 +25,7 @@ from coterie.node.config import HostName
 from coterie.sim import Faults, SimError, SimTimeout
 from coterie.sim.analysis.determinism import VARIANTS, perturb
 from coterie.sim.app import Outcome, SimulatedCluster, run
-from coterie.sim.app.running import CHANCE, SWITCH
+from coterie.sim.app.runner import CHANCE, SWITCH
 from coterie.sim.partitions import bridge
 from tests.sim.app_story import story
 

@@ -15,7 +15,7 @@ from coterie.cli.command import main
 from coterie.gossip import Peer
 from coterie.sim import Simulation
 from coterie.sim.cli.run import Teller
-from coterie.sim.machine.faults import ROWS
+from coterie.sim.environment.faults import ROWS
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.runner import play
 from coterie.sim.plans.saved_plans import Saved

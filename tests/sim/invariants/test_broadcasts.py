@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from coterie.gossip import MemberSuspected
-from coterie.gossip.users.broadcasts import BURST
+from coterie.gossip.messaging.broadcasts import BURST
 from coterie.sim import Faults, SimError, Simulation
 from tests.marks import few
-from tests.sim.broken_speech import (
+from tests.sim.broken_messaging import (
     events_are_not_passed_on,
     events_come_twice,
     events_in_no_order,

@@ -8,9 +8,9 @@ from coterie.crdt import CausalContext
 from coterie.gossip.member import State
 from coterie.gossip.peer import Peer
 from coterie.sim import Faults, Simulation
+from coterie.sim.environment.host import Host
 from coterie.sim.invariants.histories import Effect
 from coterie.sim.invariants.oracle import Cell, Change
-from coterie.sim.machine.host import Host
 from coterie.sim.value_paths import Place
 from tests.sim import broken_data, broken_gossip
 

@@ -10,9 +10,9 @@ import pytest
 from coterie.crdt import CausalContext
 from coterie.gossip import Address, Member, MemberFailed, MemberJoined, MemberRecovered, Peer
 from coterie.sim import Faults, InvariantViolation, SimError, Simulation
+from coterie.sim.environment.event_queue import SECOND, EventQueue
+from coterie.sim.environment.host import Host
 from coterie.sim.invariants import Checkers
-from coterie.sim.machine.event_queue import SECOND, EventQueue
-from coterie.sim.machine.host import Host
 
 MEMBER = Member("n1", "id1", Address("10.0.0.2", 7847), "alive", 5, {}, None)
 

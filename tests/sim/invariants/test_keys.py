@@ -11,7 +11,7 @@ from coterie.sim import Faults, Simulation
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import play
 from tests.marks import few
-from tests.sim import broken_channel as channel
+from tests.sim import broken_encryption as channel
 
 
 def rekeyed(sim: Simulation) -> None:

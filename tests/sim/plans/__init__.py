@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from coterie.sim.machine.network import Faults
+from coterie.sim.environment.network import Faults
 from coterie.sim.plans.plan import Plan, Step
 
 SECONDS = 24.0

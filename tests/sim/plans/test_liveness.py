@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from coterie.gossip.data.replication import Replication
+from coterie.gossip.replication.push_pull import Replication
 from coterie.sim import Simulation
-from coterie.sim.machine.network import Faults
+from coterie.sim.environment.network import Faults
 from coterie.sim.plans.liveness import connected, healed, waiting
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import play

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from coterie.gossip import Timing
+from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.errors import SimError
-from coterie.sim.machine.event_queue import SECOND
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.runner import play
 from coterie.sim.plans.timing_overrides import COUNTS, COUNTS_FROM_ZERO, FACTORS, tuned

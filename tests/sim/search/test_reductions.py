@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from coterie.sim.machine.faults import Faults
+from coterie.sim.environment.faults import Faults
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.search import reductions
 from coterie.sim.search.swarm import draw

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from coterie.gossip import Timing
-from coterie.sim.machine.faults import Faults
-from coterie.sim.machine.random_streams import stream
+from coterie.sim.environment.faults import Faults
+from coterie.sim.environment.random_streams import stream
 from coterie.sim.plans.actions import ACTIONS, CHANGES, place
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.thresholds import THRESHOLDS

@@ -1,0 +1,281 @@
+"""Tracks the absent members whose data directories may hold writes that no other member has.
+
+A delete wins over an older put only as long as its tombstone exists. So no member collects
+tombstones while such a directory may return, until the horizon is reached. The member table cannot
+decide this: it forgets members, an operator can force them out, and a newcomer never hears of them.
+
+An absence begins when a member with a directory stops running for any reason, and does not count
+while that directory runs again. It is *released* if all members have the absent member's data:
+
+* The member left, and all others had acknowledged its data.
+* The member left before all had, and says so in its claim (`has_unsent`). Its last write is then a
+  handoff record. A member that has this record, and everything that its writer had seen, lacks
+  nothing.
+
+Each member saves the absences that it knows. A few members also publish them in an internal map, so
+that members that join later wait as well.
+"""
+
+from __future__ import annotations
+
+from heapq import nsmallest
+from typing import NamedTuple
+
+from coterie.crdt import CrdtError
+from coterie.crdt.expiry import TTL_MAX
+from coterie.crdt.values import Value, pack, unpack
+from coterie.gossip.cluster_clock import CommonClock
+from coterie.gossip.identity import directory_id
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.member import LEFT, Claim, has_disk, has_unsent
+from coterie.gossip.members.membership import MAX_MEMBERS
+from coterie.gossip.peer_context import Shared
+from coterie.gossip.persistence import Persistence
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+RECENT = 3600 * SECOND
+"""How long after its departure a directory is still an acceptor of parked lanes (`lanes.py`)."""
+
+PUBLISHERS = 8
+"""The number of members that publish an absence: those with the lowest names."""
+
+PRUNE_INTERVAL = 60 * SECOND
+
+
+class Absence(NamedTuple):
+    """The latest absence of a data directory. Of two, the greater one is the newer one."""
+
+    epoch: int
+    is_released: bool
+    incarnation: int
+    is_time_confirmed: bool
+    """Whether a majority of the clocks agreed with `since`."""
+    since: int
+    """The cluster time at which the absence was noticed, in milliseconds."""
+    name: str
+
+
+class Absences:
+    """The absent data directories that one member knows."""
+
+    def __init__(
+        self,
+        shared: Shared,
+        maps: InternalMaps,
+        clock: CommonClock,
+        persistence: Persistence,
+    ) -> None:
+        self._shared = shared
+        self._membership = shared.membership
+        self._horizon = shared.timing.horizon
+        self._timers = shared.timers.scope(Absences)
+        self._maps = maps
+        self._map = maps.open("absent", self._on_entry)
+        self._clock = clock
+        self._persistence = persistence
+        self._known: dict[str, Absence] = {}
+        self._noticed: dict[str, int] = {}
+        """The uptime at which this process learned of each absence."""
+        self._awaited: dict[str, None] = {}
+        """The absences that are neither released nor beyond the horizon."""
+        self._present: dict[str, Claim] = {}
+        """The running members that have a directory, by name."""
+        self._unread: dict[str, None] = {}
+        """The entries of the map that have changed, or whose release this member cannot trust
+        yet."""
+        self.unpublished: dict[str, None] = {}
+
+    def start(self) -> None:
+        """Load the saved absences. The members that the previous run knew count as absent too."""
+        for directory, record in self._persistence.absences().items():
+            try:
+                absence = _parse(unpack(record))
+            except CrdtError:
+                absence = None
+            if absence is not None:
+                self._learn(directory, absence, is_saved=True)
+        for claim in self._membership.absent():
+            known = self._known.get(directory_id(claim.key))
+            if has_disk(claim.more) and (known is None or known.epoch < claim.epoch):
+                self._learn(directory_id(claim.key), self._absence_of(claim), is_saved=True)
+        self._shared.work.add("absences")
+
+    # Questions.
+
+    def awaited(self) -> list[str]:
+        """Return the names of the absent members for which tombstones must be kept."""
+        if not self._awaited:
+            return []
+        confirmed, running = self._clock.confirmed(), self._running()
+        for directory in [*self._awaited]:
+            absence = self._known[directory]
+            age = self._clock.uptime - self._noticed[directory]
+            if absence.is_time_confirmed:
+                age = max(age, confirmed - absence.since * MILLISECOND)
+            if age >= self._horizon:
+                del self._awaited[directory]
+        return sorted({self._known[each].name for each in self._awaited if each not in running})
+
+    def give_up(self) -> None:
+        """Stop waiting for the members that are absent now, because the log is too long."""
+        self._awaited = {}
+
+    def recent_directories(self) -> list[str]:
+        """Return the absent directories whose members are expected, or left in the past hour."""
+        expected = {claim.name for claim in self._membership.absent()}
+        expected |= {claim.name for claim in self._membership.failed() if not claim.refused}
+        return [
+            directory
+            for directory, absence in self._known.items()
+            if self._age(directory) < RECENT or absence.name in expected
+        ]
+
+    def _age(self, directory: str) -> int:
+        """Return how long ago an absence began, according to a clock that may be wrong."""
+        return self._clock() - self._known[directory].since * MILLISECOND
+
+    def _running(self) -> set[str]:
+        return {directory_id(claim.key) for claim in (self._membership.me, *self._present.values())}
+
+    # What this member sees.
+
+    def member_changed(self, name: str) -> None:
+        """Update the absences after the claim about a member has changed."""
+        claim, former = self._membership.get(name), self._present.pop(name, None)
+        if former is not None and (claim is None or claim.key != former.key):
+            self._on_missed(former, was_running=True)
+        if claim is None or claim is self._membership.me or not has_disk(claim.more):
+            return
+        if not claim.state.running:
+            self._on_missed(claim, was_running=former is not None)
+            return
+        self._present[name], directory = claim, directory_id(claim.key)
+        if directory in self._known and not self._known[directory].is_released:
+            self._forget(directory)
+
+    def _on_missed(self, claim: Claim, *, was_running: bool) -> None:
+        directory, absence = directory_id(claim.key), self._absence_of(claim)
+        known = max(
+            filter(None, (self._known.get(directory), self._entry(directory))), default=None
+        )
+        if was_running and known is not None and known.epoch > absence.epoch:
+            # A copy of the directory has run since, or the member's clock went back.
+            absence = absence._replace(epoch=known.epoch + 1)
+        mine = self._known.get(directory)
+        if was_running or mine is None or mine[:3] < absence[:3]:
+            self._learn(directory, absence)
+
+    def _absence_of(self, claim: Claim) -> Absence:
+        is_released = claim.state is LEFT and not claim.accuser and not has_unsent(claim.more)
+        since = self._clock() // MILLISECOND
+        is_confirmed = self._clock.is_confirmed
+        return Absence(claim.epoch, is_released, claim.incarnation, is_confirmed, since, claim.name)
+
+    def _learn(self, directory: str, absence: Absence, *, is_saved: bool = False) -> None:
+        known = self._known.get(directory)
+        if known is not None and absence <= known:
+            return
+        if known is None and len(self._known) >= MAX_MEMBERS:
+            self._forget(next(iter(self._known)))
+        self._clock()
+        self._known[directory], self._noticed[directory] = absence, self._clock.uptime
+        if absence.is_released:
+            self._awaited.pop(directory, None)
+        else:
+            self._awaited[directory] = None
+        if not is_saved:
+            self._persistence.keep_absence(directory, pack([*absence]))
+        self.unpublished[directory] = None
+        self._shared.work.add("absences")
+
+    def _forget(self, directory: str) -> None:
+        del self._known[directory], self._noticed[directory]
+        self._awaited.pop(directory, None)
+        self.unpublished.pop(directory, None)
+        self._persistence.keep_absence(directory, None)
+
+    def _prune(self, _: int) -> None:
+        self.awaited()
+        for directory in [*self._known]:
+            if directory not in self._awaited and self._age(directory) >= RECENT:
+                self._forget(directory)
+        self._shared.work.add("absences")
+
+    # The replicated map.
+
+    def _on_entry(self, directory: str | bytes) -> None:
+        if isinstance(directory, str):
+            self._unread[directory] = None
+            self._shared.work.add("absences")
+
+    def _entry(self, directory: str) -> Absence | None:
+        versions = (_parse(value) for _, value in self._map.versions(directory))
+        return max(filter(None, versions), default=None)
+
+    def settle(self, now: int) -> None:
+        """Read the entries of the map that have changed."""
+        running = self._running() if self._unread else set()
+        for directory in [*self._unread]:
+            absence, known = self._entry(directory), self._known.get(directory)
+            if absence is not None and absence.is_released:
+                if not self._map.is_caught_up(directory):
+                    if directory not in running:
+                        self._learn(directory, absence._replace(is_released=False))
+                    self._shared.work.add("absences")
+                    continue
+                self._learn(directory, absence)
+            elif absence is not None and known is not None and known.is_released:
+                self._learn(directory, absence)
+                self.unpublished[directory] = None  # the publisher may have missed the release
+            elif absence is not None and directory not in running:
+                self._learn(directory, absence)
+            del self._unread[directory]
+        if self._known and "prune" not in self._timers:
+            self._timers.set("prune", now + PRUNE_INTERVAL, self._prune)
+
+    def publish(self) -> None:
+        """Write the absences that the map lacks, if this member is one of the publishers."""
+        if not self._shared.readiness.ready or not self._maps.is_open:
+            return
+        directories, self.unpublished = self.unpublished, {}
+        me, others = self._membership.me, self._membership.others()
+        if me.name not in nsmallest(PUBLISHERS, (claim.name for claim in (me, *others))):
+            return
+        self.awaited()
+        running = self._running()
+        for directory in directories:
+            absence, published = self._known[directory], self._entry(directory)
+            if absence.is_released:
+                is_news = (
+                    published is not None and not published.is_released and published < absence
+                )
+            else:
+                is_news = directory in self._awaited and directory not in running
+                # Members notice the same absence at slightly different times.
+                is_news &= published is None or published[:3] < absence[:3]
+            if is_news:
+                self._write(directory, absence)
+
+    def record_handoff(self) -> None:
+        """Write the last update of a leaving member, which releases its absence."""
+        me = self._membership.me
+        self._write(directory_id(me.key), self._absence_of(me)._replace(is_released=True))
+
+    def _write(self, directory: str, absence: Absence) -> None:
+        self._map.keep(directory, [*absence], ttl=min(self._horizon / SECOND, TTL_MAX))
+
+
+def _parse(value: Value) -> Absence | None:
+    """Return the absence that a value encodes, or None if it is malformed."""
+    match value:
+        case [
+            int(epoch),
+            bool(released),
+            int(incarnation),
+            bool(confirmed),
+            int(since),
+            str(name),
+            *_,
+        ]:
+            return Absence(epoch, released, incarnation, confirmed, since, name)
+    return None

@@ -1,0 +1,440 @@
+"""Passes counter lanes from one process to the next, so that counters do not grow with restarts.
+
+A lane is the exclusive right to write one part in every counter (`coterie.crdt.lanes`). Counters
+are exact as long as no lane has two owners, and each owner has seen all increments in its lane.
+These rules ensure that without a timeout, a failure detector or an operator:
+
+1. **Single writer.** A process increments only in a lane that it owns. It can always create one.
+2. **Handoff.** Only the owner transfers a lane. It writes the replica id of one process into the
+   record of the lane, and stops using the lane.
+3. **Catch-up.** The recipient waits until it has seen everything that the previous owner had seen.
+4. **Collection.** Only the owner removes a part that was reset completely.
+5. **Fresh keys.** The key of a part that was reset completely is never used again.
+6. **Parking.** An owner that stops without a successor writes a list of *acceptors* into the
+   record: the data directories of all recent members. A later process claims the lane by adding its
+   replica id. It owns the lane once every acceptor has saved the claim as the only version of the
+   record. Of two claims, each acceptor saves one first, so one acceptor that was never copied
+   suffices.
+
+The records are multi-value registers in an internal map, and are never deleted. A record with
+concurrent versions has no owner.
+
+The rest is policy, and affects only space. A starting process asks the *keeper* of a lane that
+looks available: the member that inherited it, or the first acceptor of a parked lane. Only the
+keeper claims a parked lane, so claims rarely compete.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+from coterie.crdt import Store
+from coterie.crdt.context import Dot
+from coterie.crdt.lanes import LaneWriter
+from coterie.crdt.values import Value, pack
+from coterie.gossip.identity import directory_id
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.member import Claim, has_disk, replica_name
+from coterie.gossip.peer_context import Shared
+from coterie.gossip.rpc import Answer, Calls
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+REQUEST_RPC, CONFIRM_RPC = 4, 5
+
+YES = b"\x01"
+
+LANE_TIMEOUT = SECOND // 2
+"""The maximum time by which the wait for a lane delays readiness, or the start of a program."""
+
+REQUEST_TIMEOUT = 5 * SECOND
+"""How long a keeper has to catch up, to claim a lane and to pass it on."""
+
+RETRY_INTERVAL = 10 * MILLISECOND
+"""The first pause before an acceptor is asked again. It doubles up to
+`Timing.reconnect_interval`."""
+
+MAX_COLLECTED = 500
+"""The maximum number of tombstones that are removed in one step."""
+
+
+class Record(NamedTuple):
+    """The replicated record of a lane."""
+
+    owner: str
+    """The replica to which the lane was handed, or that claims it. Empty while it is parked."""
+    acceptors: tuple[str, ...]
+    """The directories that must confirm a claim, beginning with the keeper. Empty after a
+    handoff."""
+    is_spare: bool
+    """Whether the owner inherited the lane without asking for it, and so may give it away."""
+
+
+@dataclass(slots=True)
+class PendingClaim:
+    """A claim of this process for a parked lane."""
+
+    dot: Dot
+    unconfirmed: set[str]
+
+
+class Lanes:
+    """Acquires, lends and passes on the counter lanes of one process."""
+
+    def __init__(
+        self,
+        shared: Shared,
+        store: Store,
+        maps: InternalMaps,
+        calls: Calls,
+        *,
+        flush: Callable[[int], None],
+        when_saved: Callable[[Callable[[int], None], int], None],
+    ) -> None:
+        """`flush` pushes local writes immediately. `when_saved` calls its argument when all changes
+        so far are on the disk.
+        """
+        self._membership = shared.membership
+        self._timing = shared.timing
+        self._timers = shared.timers.scope(Lanes)
+        self._work = shared.work
+        self._store = store
+        self._maps = maps
+        self._map = maps.open("lanes", self._on_record)
+        self._calls = calls
+        self._flush = flush
+        self._when_saved = when_saved
+        calls.handlers[REQUEST_RPC] = self._on_request
+        calls.handlers[CONFIRM_RPC] = self._on_confirm
+        self._writer = store.lanes = LaneWriter(store.replica)
+        self._created, self._creations = store.replica, 0
+        """The lane that this process created. It has no record."""
+        self._records: dict[str, Record] = {}
+        """The records that have only one version."""
+        self._owned: dict[str, None] = {}
+        """The recorded lanes that this process owns."""
+        self._unchecked: dict[str, None] = {}
+        """The lanes whose records have changed, or name this process while it catches up."""
+        self._claims: dict[str, PendingClaim] = {}
+        self._requests: deque[tuple[Claim, int, Answer]] = deque()
+        """The members that wait for a lane from this one, each with its deadline."""
+        self._is_caught_up = False
+        """Whether this process has the data of the cluster. Only then does it claim lanes."""
+        self._wants_lane = True
+        self._asked: set[str] = set()
+        self._is_asking = False
+        self.is_acquiring = False
+        """Whether readiness waits for a lane."""
+
+    @property
+    def are_in_use(self) -> bool:
+        """Whether any lane was ever passed on in this cluster."""
+        return bool(self._records)
+
+    @property
+    def has_any(self) -> bool:
+        """Whether this process has a lane that is worth passing on."""
+        return bool(self._owned) or self._writer.used == self._created
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a lane is on its way to this process."""
+        is_granted = "granted" in self._timers and self._writer.lane == self._created
+        return bool(self._is_asking or is_granted or self._claims or self._unchecked)
+
+    # Ownership.
+
+    def _on_record(self, lane: str | bytes) -> None:
+        if isinstance(lane, str):
+            versions = self._map.versions(lane)
+            record = _parse(versions[0][1]) if len(versions) == 1 else None
+            if record is None:
+                self._records.pop(lane, None)
+            else:
+                self._records[lane] = record
+            self._unchecked[lane] = None
+            self._work.add("lanes")
+
+    def _owns(self, lane: str) -> bool | None:
+        """Return whether this process owns a recorded lane, or None while it catches up."""
+        record = self._records.get(lane)
+        if record is None or record.owner != self._store.replica:
+            self._claims.pop(lane, None)
+            return False
+        if lane in self._owned:
+            return True
+        claim = self._claims.get(lane)
+        if record.acceptors and (claim is None or claim.unconfirmed):
+            return False
+        return True if self._map.is_caught_up(lane) else None
+
+    def _check_ownership(self) -> None:
+        for lane in [*self._unchecked]:
+            owns = self._owns(lane)
+            if owns is None:
+                self._work.add("lanes")
+                continue
+            del self._unchecked[lane]
+            if not owns:
+                self._disown(lane)
+            elif lane not in self._owned:
+                self._owned[lane] = None
+                self._claims.pop(lane, None)
+                if not self._records[lane].is_spare and self._wants_lane:
+                    # This abandons a lane that an early increment has created.
+                    self._writer.lane, self._wants_lane = lane, False
+        is_unused = self._writer.lane == self._created != self._writer.used
+        if is_unused and self._owned:
+            self._writer.lane = next(iter(self._owned))
+
+    def _disown(self, lane: str) -> None:
+        self._owned.pop(lane, None)
+        if self._writer.lane == lane:
+            self._writer.lane = self._created
+
+    def _write(self, lane: str, record: Record) -> None:
+        self._map.keep(lane, [record.owner, [*record.acceptors], record.is_spare])
+        self._records[lane] = record
+
+    def _hand_off(self, lane: str, record: Record) -> None:
+        """Write the record that transfers or parks a lane, and stop using the lane."""
+        if lane == self._created:
+            self._creations += 1
+            self._created = f"{self._store.replica}{self._creations}"
+        self._disown(lane)
+        self._write(lane, record)
+
+    def settle(self, now: int) -> None:
+        """Act on changed records, serve requests, and collect tombstones."""
+        self._check_ownership()
+        if not self._maps.is_open:
+            if self._store.in_batch:  # a program waits inside a batch
+                self._timers.set("retry", now + RETRY_INTERVAL, self.settle)
+            return
+        self._serve(now)
+        self._seek(now)
+        self._collect(now)
+
+    def _collect(self, now: int) -> None:
+        """Remove the tombstones in the lanes that this process owns."""
+        tombstones = self._writer.tombstones
+        for lane in (self._created, *self._owned) if tombstones else ():
+            if lane in tombstones:
+                keys = [*islice(tombstones[lane], MAX_COLLECTED)]
+                self._store.remove_tombstones(keys)
+                for key in keys:
+                    del tombstones[lane][key]
+                if tombstones[lane]:
+                    self._timers.set("retry", now + MILLISECOND, self.settle)
+                else:
+                    del tombstones[lane]
+
+    # Acquiring a lane.
+
+    def acquire(self, now: int) -> bool:
+        """Begin to acquire a lane, now that this process has caught up.
+
+        Returns:
+            Whether readiness should wait for the lane.
+        """
+        if not self._is_caught_up:
+            self._is_caught_up = self.is_acquiring = True
+            self.settle(now)
+            if self.is_acquiring:
+                self._timers.set("acquired", now + LANE_TIMEOUT, self._stop_waiting)
+        return self.is_acquiring
+
+    def _stop_waiting(self, _: int) -> None:
+        self.is_acquiring = False
+        self._timers.stop("acquired")
+
+    def stop_acquiring(self, now: int) -> None:
+        """Ask for no more lanes, because this member is leaving."""
+        self._wants_lane = False
+        self._stop_waiting(now)
+
+    def member_changed(self) -> None:
+        """Check again whether a parked lane is available: its last acceptor may have returned."""
+        if self._wants_lane and self._records:
+            self._work.add("lanes")
+
+    def _seek(self, now: int) -> None:
+        """Ask the next keeper for a lane, if this process needs one."""
+        needs_lane = self._wants_lane and self._writer.lane == self._created
+        if not self._is_caught_up or (needs_lane and self.is_busy):
+            return
+        keeper = self._next_keeper() if needs_lane else None
+        if keeper is None:
+            self._stop_waiting(now)
+        elif keeper is self._membership.me:
+            self._claim_one(now)
+        else:
+            self._asked.add(replica_name(keeper.more))
+            self._is_asking = True
+            self._calls.call(
+                keeper, REQUEST_RPC, b"", now + REQUEST_TIMEOUT, now, self._on_response
+            )
+
+    def _on_response(self, body: bytes | None, now: int) -> None:
+        self._is_asking = False
+        if body == YES:  # the record was pushed before the response, but may have to be pulled
+            self._timers.set("granted", now + REQUEST_TIMEOUT, self.settle)
+        self._work.add("lanes")
+
+    def _next_keeper(self) -> Claim | None:
+        """Return the member to ask for a lane, which may be this member."""
+        me, directories = self._membership.me, self._directories()
+        keepers = [directories[self._records[lane].acceptors[0]] for lane in self._claimable()]
+        if me in keepers:
+            return me
+        if self.is_acquiring:  # later, a spare is needed more by the next member that starts
+            running = {replica_name(other.more): other for other in self._membership.others()}
+            spare = (record.owner for record in self._records.values() if record.is_spare)
+            keepers = [running[owner] for owner in spare if owner in running] + keepers
+        return next((each for each in keepers if replica_name(each.more) not in self._asked), None)
+
+    def _directories(self) -> dict[str, Claim]:
+        """Return the running members that have a data directory, by directory."""
+        claims = (*self._membership.others(), self._membership.me)
+        return {directory_id(claim.key): claim for claim in claims if has_disk(claim.more)}
+
+    def _claimable(self) -> list[str]:
+        """Return the parked lanes whose acceptors all run, those with the most acceptors first."""
+        parked = [lane for lane, record in self._records.items() if not record.owner]
+        running = self._directories().keys() if parked else set()
+        lanes = [lane for lane in parked if running >= {*self._records[lane].acceptors}]
+        return sorted(lanes, key=lambda lane: (-len(self._records[lane].acceptors), lane))
+
+    # Giving lanes to others.
+
+    def _on_request(self, caller: Claim, _: bytes, until: int, answer: Answer, now: int) -> None:
+        if self._maps.leaves:
+            answer(b"", now)
+        else:
+            self._requests.append((caller, until, answer))
+            self._work.add("lanes")
+
+    def _serve(self, now: int) -> None:
+        """Give a lane to each member that waits for one, claiming parked lanes as needed."""
+        while self._requests and self._is_caught_up:
+            caller, until, answer = self._requests[0]
+            lane = self._spare()
+            if now < until and lane is not None:
+                self._hand_off(lane, Record(replica_name(caller.more), (), is_spare=False))
+                self._flush(now)
+                answer(YES, now)
+            elif now < until and self._claim_for_requests(now):
+                return
+            else:
+                answer(b"", now)
+                record = self._records.get(self._writer.lane)
+                if record is not None and record.is_spare:  # so that no other member asks in vain
+                    self._write(self._writer.lane, record._replace(is_spare=False))
+            self._requests.popleft()
+
+    def _spare(self) -> str | None:
+        """Return a lane that this process does not need."""
+        current = self._writer.lane
+        for lane in self._owned:
+            if lane != current:
+                return lane
+        is_idle = current in self._owned and self._writer.used != current
+        return current if is_idle and self._records[current].is_spare else None
+
+    def _claim_for_requests(self, now: int) -> bool:
+        """Claim a lane for each request and for this process. Return whether any is coming."""
+        own = int(self._wants_lane and self._writer.lane == self._created)
+        while len(self._claims) < len(self._requests) + own and self._claim_one(now):
+            pass
+        return len(self._claims) + len(self._unchecked.keys() - self._claims.keys()) > own
+
+    def pass_on(self, successor: Claim | None, recent: Iterable[str]) -> None:
+        """Hand all lanes to `successor`, or park them, because this member stops.
+
+        Args:
+            successor: The member that has agreed to inherit, if any.
+            recent: The directories of the absent members that are expected, or that left recently.
+        """
+        self._check_ownership()
+        me, lanes = self._membership.me, [*self._owned]
+        if self._writer.lane == self._created == self._writer.used:
+            lanes.append(self._created)
+        own = [directory_id(me.key)] if has_disk(me.more) else []
+        # A lane that goes to a member without a disk is lost when the whole cluster stops.
+        if successor is not None and (has_disk(successor.more) or not own):
+            record = Record(replica_name(successor.more), (), is_spare=True)
+        else:
+            acceptors = dict.fromkeys([*own, *sorted(self._directories()), *sorted(recent)])
+            record = Record("", tuple(acceptors), is_spare=False)
+        for lane in lanes if record.owner or record.acceptors else ():
+            self._hand_off(lane, record)
+
+    # Claims of parked lanes.
+
+    def _claim_one(self, now: int) -> bool:
+        """Claim a parked lane that this member keeps. Return False if there is none."""
+        own = directory_id(self._membership.me.key)
+        lane = next((n for n in self._claimable() if self._records[n].acceptors[0] == own), None)
+        if lane is None:
+            return False
+        record = self._records[lane]
+        self._write(lane, record._replace(owner=self._store.replica))
+        self._claims[lane] = PendingClaim(self._map.versions(lane)[0][0], {*record.acceptors})
+        self._flush(now)
+        for acceptor in record.acceptors:
+            self._ask_acceptor(lane, acceptor, RETRY_INTERVAL, now)
+        return True
+
+    def _ask_acceptor(self, lane: str, acceptor: str, pause: int, now: int) -> None:
+        claim = self._claims.get(lane)
+        if claim is None:
+            return
+        member, body = self._directories().get(acceptor), _encode_claim(lane, claim.dot, acceptor)
+        respond = partial(self._on_confirmation, lane, acceptor, pause)
+        if member is None:
+            respond(None, now)
+        elif member is self._membership.me:
+            self._on_confirm(member, body, now, respond, now)
+        else:
+            self._calls.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT, now, respond)
+
+    def _on_confirm(
+        self, _caller: Claim, body: bytes, _until: int, answer: Answer, now: int
+    ) -> None:
+        """Confirm a claim once it is saved here as the only version of its record."""
+        me, lane = self._membership.me, body.partition(b"\0")[0].decode(errors="replace")
+        versions = self._map.versions(lane) if len(body) < 256 and has_disk(me.more) else []
+        if [_encode_claim(lane, dot, directory_id(me.key)) for dot, _ in versions] == [body]:
+            self._when_saved(partial(answer, YES), now)
+        else:
+            answer(b"", now)
+
+    def _on_confirmation(
+        self, lane: str, acceptor: str, pause: int, body: bytes | None, now: int
+    ) -> None:
+        claim = self._claims.get(lane)
+        if claim is not None and body == YES:
+            claim.unconfirmed.discard(acceptor)
+            self._unchecked[lane] = None
+            self._work.add("lanes")
+        elif claim is not None:
+            longer = min(2 * pause, self._timing.reconnect_interval)
+            retry = partial(self._ask_acceptor, lane, acceptor, longer)
+            self._timers.set((lane, acceptor), now + pause, retry)
+
+
+def _encode_claim(lane: str, dot: Dot, acceptor: str) -> bytes:
+    """Return the request that asks the directory `acceptor` to confirm the claim `dot`."""
+    return lane.encode() + b"\0" + pack([*dot, acceptor])
+
+
+def _parse(value: Value) -> Record | None:
+    """Return the record that a map value encodes, or None if it is malformed."""
+    match value:
+        case [str(owner), [*acceptors], bool(is_spare), *_] if owner or acceptors:
+            return Record(owner, tuple(map(str, acceptors)), is_spare)
+    return None

@@ -1,0 +1,129 @@
+"""Finds the member that inherits the counter lanes and the rights of a leaving member.
+
+The leaving member asks before it passes anything on. A member that is leaving itself refuses, so
+two members never leave everything to each other. A member that accepts does not leave until the
+inheritance has arrived. All of this saves space and keeps rights usable; no count depends on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from coterie.gossip.member import ALIVE, Claim, has_disk
+from coterie.gossip.peer_context import Shared
+from coterie.gossip.rpc import Answer, Calls
+from coterie.gossip.timing import MILLISECOND
+
+RPC_KIND = 3
+
+ACCEPTED = b"\x01"
+
+CONCURRENT_OFFERS = 3
+"""The number of members that are asked at a time, so that one slow member delays nothing."""
+
+POLL_INTERVAL = 5 * MILLISECOND
+
+
+class Succession:
+    """Chooses a successor for this member, and accepts or refuses the offers of others."""
+
+    def __init__(
+        self,
+        shared: Shared,
+        calls: Calls,
+        is_needed: Callable[[], bool],
+        is_inheriting: Callable[[], bool],
+    ) -> None:
+        """`is_needed` tells whether this member has anything to pass on, and `is_inheriting`
+        whether a lane is on its way to this member.
+        """
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(Succession)
+        self._timeout = shared.timing.leave_timeout // 6
+        self._calls = calls
+        self._is_needed = is_needed
+        self._is_inheriting = is_inheriting
+        calls.handlers[RPC_KIND] = self._on_offer
+        self.is_leaving = False
+        self.successor: Claim | None = None
+        self._accepted: dict[str, tuple[int, int]] = {}
+        """The members whose offers were accepted, each with its epoch and the end of the wait."""
+        self._asked: dict[str, None] = {}
+        self._refused: set[str] = set()
+        self._pending: dict[str, int] = {}
+        """The numbers of the offers in flight, by member."""
+        self._deadline: int | None = None
+        self._then: Callable[[int], None] | None = None
+
+    def find(self, now: int, then: Callable[[int], None]) -> bool:
+        """Return True if the search is over. Otherwise continue it, and call `then` later."""
+        if self._deadline is None:
+            self._deadline = now + self._timeout
+        if now >= self._deadline:
+            return True
+        is_inheriting = self._expects_inheritance(now)
+        if self.successor is None and not self._pending and (is_inheriting or self._is_needed()):
+            self._offer(self._deadline, now)
+        if not is_inheriting and (self.successor is not None or not self._pending):
+            return True
+        self._then = then
+        self._timers.set(
+            "poll", now + POLL_INTERVAL if is_inheriting else self._deadline, self._wake
+        )
+        return False
+
+    def stop(self) -> None:
+        """End the search."""
+        self._then, self._deadline = None, 0
+        self._timers.stop("poll")
+        for number in self._pending.values():
+            self._calls.cancel(number)
+        self._pending = {}
+
+    def unresponsive(self) -> list[Claim]:
+        """Return the running members that have not refused. Release 0.3.0 never responds."""
+        return [other for other in self._membership.others() if other.name not in self._refused]
+
+    def _expects_inheritance(self, now: int) -> bool:
+        self._accepted = {
+            name: (epoch, until)
+            for name, (epoch, until) in self._accepted.items()
+            if now < until
+            and (claim := self._membership.get(name)) is not None
+            and claim.state.running
+            and claim.epoch == epoch
+        }
+        return bool(self._accepted) or self._is_inheriting()
+
+    def _offer(self, deadline: int, now: int) -> None:
+        """Ask the next members, preferring those with a data directory."""
+        others = [other for other in self._membership.others() if other.name not in self._asked]
+        if any(has_disk(other.more) for other in others):
+            others = [other for other in others if has_disk(other.more)]
+        others.sort(key=lambda other: (other.state is not ALIVE, other.name))
+        for other in others[:CONCURRENT_OFFERS]:
+            self._asked[other.name] = None
+            respond = partial(self._on_response, other)
+            self._pending[other.name] = self._calls.call(
+                other, RPC_KIND, b"", deadline, now, respond
+            )
+
+    def _on_response(self, other: Claim, body: bytes | None, now: int) -> None:
+        del self._pending[other.name]
+        if body == ACCEPTED and self.successor is None:
+            self.successor = other
+        elif body == b"":
+            self._refused.add(other.name)
+        self._wake(now)
+
+    def _wake(self, now: int) -> None:
+        then, self._then = self._then, None
+        if then is not None:
+            then(now)
+
+    def _on_offer(self, caller: Claim, _: bytes, until: int, answer: Answer, now: int) -> None:
+        self._expects_inheritance(now)
+        if not self.is_leaving:
+            self._accepted[caller.name] = caller.epoch, until + self._timeout
+        answer(b"" if self.is_leaving else ACCEPTED, now)

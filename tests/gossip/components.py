@@ -1,0 +1,71 @@
+"""Protocol machines without a peer around them."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+from coterie.gossip import Address, MemberEvent, Timing
+from coterie.gossip.coordinates import Vivaldi
+from coterie.gossip.hooks import Listener
+from coterie.gossip.member import Claim
+from coterie.gossip.members.membership import Membership
+from coterie.gossip.operator_warnings import Troubles
+from coterie.gossip.peer_context import Shared
+from coterie.gossip.random_streams import RandomStreams
+from coterie.gossip.timers import Timers
+
+
+class Ear(Listener):
+    """Hears everything, and does nothing; a test puts in what it needs."""
+
+    def member_changed(self, event: MemberEvent) -> None:
+        pass
+
+    def has_left(self, gone: Claim) -> None:
+        pass
+
+    def is_forgotten(self, name: str) -> None:
+        pass
+
+    def is_suspected(self, now: int) -> None:
+        pass
+
+    def more_after_failure(self, now: int) -> bytes:
+        return b""
+
+    def is_contested(self, known: Claim, claim: Claim, now: int) -> None:
+        pass
+
+    def has_rival(self, rival: Claim, now: int) -> bool:
+        return False
+
+    def has_our_key(self, other: Claim, now: int) -> None:
+        pass
+
+    def has_called(self, datagram: bytes, missing: Claim) -> None:
+        pass
+
+    def we_are_ready(self) -> None:
+        pass
+
+    def we_are_renamed(self, rival: Address, now: int) -> None:
+        pass
+
+    def we_have_left(self) -> None:
+        pass
+
+
+def table_of(
+    me: Claim, key: Any, timing: Timing, timers: Timers, listener: Listener | None = None
+) -> Membership:
+    """The member table of `me`, which signs with this key."""
+    return Membership(me, key, timing, timers, listener or Ear(), set(), Vivaldi(Random(1)))
+
+
+def shared(membership: Membership, timing: Timing, timers: Timers, outbox: Any) -> Shared:
+    """What a machine is given, around this table."""
+    return Shared(
+        membership, timing, timers, RandomStreams(Random(1)), outbox, Troubles(outbox),
+        membership._listener, membership._work,
+    )  # fmt: skip

@@ -1,0 +1,127 @@
+"""What a wrong call says: what to write instead."""
+
+import copy
+import logging
+import subprocess
+import sys
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+
+import pytest
+
+from coterie import AsyncioNode, BlockingNode, Config, Node
+from coterie.crdt import LWWMap, ORSet
+from coterie.node.errors import ConfigError, NodeError
+from coterie.node.key_derivation import new_secret
+from coterie.node.service_definitions import service_of
+from tests.node import test_node
+
+
+@pytest.mark.parametrize("kind", [BlockingNode, AsyncioNode, Node])
+def test_a_node_takes_settings(kind):
+    with pytest.raises(TypeError) as caught:
+        kind("shop")
+    assert str(caught.value).endswith(f'; try: {kind.__name__}(Config.local("shop"))')
+    for wrong in (None, Config, {"name": "a"}):
+        with pytest.raises(TypeError, match=r"takes a Config, .*; try: "):
+            kind(wrong)
+
+
+@pytest.mark.parametrize("make", [Config, lambda **given: Config.local("shop", **given)])
+def test_a_setting_that_is_misspelt_is_named_with_the_right_one(make):
+    for error in (ConfigError, TypeError):  # as Python itself has it for any function
+        with pytest.raises(error, match=r"^data_dri: .*; try: data_dir$"):
+            make(data_dri="a")
+    with pytest.raises(TypeError, match=r"Config\.local"):
+        Config("shop")
+    config = make(name="a")
+    assert copy.copy(config) == config
+
+
+class Colour(Enum):
+    RED = 1
+
+
+@pytest.mark.parametrize(
+    ("value", "instead"),
+    [
+        (datetime.now(UTC), "value.isoformat()"),
+        (date(2026, 1, 1), "value.isoformat()"),
+        (timedelta(1), "value.total_seconds()"),
+        ({1, 2}, "sorted(value)"),
+        (Decimal(1), "str(value)"),
+        (Colour.RED, "value.value"),
+        (2**70, "str(value)"),
+    ],
+)
+def test_a_value_that_cannot_be_stored_is_told_what_can(value, instead):
+    for stored in (value, [{"a": value}]):
+        with pytest.raises((TypeError, ValueError)) as caught:
+            LWWMap("r").put("k", stored)
+        assert str(caught.value).endswith(f"; try: {instead}")
+        assert eval(instead, {"value": value}) is not None
+    for write in (lambda: LWWMap("r").put(7, 1), lambda: LWWMap("r").put("k", {7: 1})):
+        with pytest.raises(TypeError, match=r"; try: str\(key\)$"):
+            write()
+    with pytest.raises(TypeError, match=r"; try: value.isoformat\(\)$"):
+        ORSet("r").add(date(2026, 1, 1))
+
+
+def test_words_and_ports_are_read_as_they_are_meant():
+    config = Config(profile="WAN", log_format="Json", traces="On")
+    assert (config.profile, config.log_format, config.traces) == ("wan", "json", True)
+    settings = {"port": " 8080 ", "weight": "2", "check": {"ttl": "1m", "status": "Passing"}}
+    made = service_of(settings, "web")
+    assert (made.record.port, made.record.weight, made.checks[0].status) == (8080, 2, "passing")
+    for wrong in ("http", "80.5", "-1", "70000", ""):
+        with pytest.raises(ConfigError, match="the port of a service is a number"):
+            Config(services={"web": {"port": wrong}})
+
+
+@pytest.mark.parametrize(
+    ("form", "line"),
+    [
+        (None, "coterie: {} has no settings\n"),
+        ("%(levelname)s %(message)s", "WARNING coterie: {} has no settings\n"),
+        ("%(name)s: %(message)s", "coterie: {} has no settings\n"),
+    ],
+)
+def test_lines_in_the_log_of_a_program_name_coterie(tmp_path, form, line):
+    (tmp_path / "agent.toml").write_text("# later\n")
+    script = "import logging, sys; from coterie import Config; "
+    script += f"logging.basicConfig(format={form!r}); " if form else ""
+    command = [sys.executable, "-c", f"{script}Config.load(sys.argv[1])", tmp_path / "agent.toml"]
+    said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    assert said == line.format(tmp_path / "agent.toml")
+
+
+async def test_the_log_tells_where_no_member_answers(caplog, monkeypatch):
+    monkeypatch.setattr("coterie.node.node.JOIN_SECONDS", 2.0)
+    caplog.set_level(logging.WARNING, "coterie")
+    async with (
+        Node(test_node.config("one")) as one,
+        Node(test_node.config("two")) as two,
+    ):
+        await one.join([str(two.address), "127.0.0.1:9"])
+        await test_node.until(lambda: "no member answers" in caplog.text)
+        await test_node.until(lambda: len(one.members()) == 2)
+    said = [each for each in caplog.messages if "no member answers" in each]
+    assert [each.partition(";")[0] for each in said] == ["no member answers at 127.0.0.1:9"]
+
+
+async def test_a_wrong_change_of_secrets_changes_nothing():
+    async with Node(Config(name="a", bind="127.0.0.1:0", secret=new_secret())) as node:
+        before, keys = await node.keys.list(), node.keys
+        for timeout in ("1", None, float("inf")):
+            with pytest.raises((TypeError, ValueError), match="number of seconds"):
+                await keys.add(new_secret(), timeout=timeout)
+            with pytest.raises((TypeError, ValueError), match="number of seconds"):
+                await node.erase("carts", timeout=timeout)
+        with pytest.raises(NodeError, match="neither text nor bytes"):
+            await keys.add("\ud800")
+        with pytest.raises(TypeError, match="an id is a str"):
+            await keys.remove(None)
+        with pytest.raises(TypeError, match=r"try: expel\(\*names"):
+            await node.expel(["b"], secret=new_secret())
+        assert await keys.list() == before

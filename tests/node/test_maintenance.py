@@ -1,0 +1,317 @@
+"""Batches, drops, limits, erasures and comparisons of running nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from threading import Thread
+
+import pytest
+
+from coterie import AsyncioNode, BlockingNode, Config
+from coterie.crdt import OverLimit
+from coterie.crdt.store import DROPPED
+from coterie.node import ConfigError
+from coterie.node.storage.checksum import RECORD
+from coterie.node.storage.disk import FILE, FORMER
+from coterie.node.subscriptions import EntryPut, Snapshot
+from tests.node.test_node import config
+from tests.node.waiting import until
+
+
+def shows(path, text):
+    """The files under a directory that have this text."""
+    return [file.name for file in path.rglob("*") if file.is_file() and text in file.read_bytes()]
+
+
+def fill(node):
+    """Write until the node refuses it."""
+    for number in range(100_000):
+        node.map("m")[f"k{number}"] = "x" * 8
+        if number % 100 == 0:
+            node.sync(acks=1, timeout=20)
+
+
+@pytest.fixture
+def two(tmp_path):
+    settings = {"bind": "127.0.0.1:0", "profile": "local"}
+    with BlockingNode(Config(name="a", data_dir=tmp_path / "a", **settings)) as a:
+        join = [str(a.address)]
+        with BlockingNode(Config(name="b", data_dir=tmp_path / "b", join=join, **settings)) as b:
+            b.sync(acks=2, timeout=20)
+            yield a, b
+
+
+def test_a_batch_is_seen_as_a_whole(two):
+    a, b = two
+    a.counter("savings").increment(100)
+    a.sync(acks=2, timeout=10)
+    sums = []
+
+    def look():
+        while len(sums) < 3000:
+            with b.batch():
+                sums.append(b.counter("savings").value + b.counter("purse").value)
+
+    thread = Thread(target=look)
+    thread.start()
+    while thread.is_alive():
+        with a.batch():
+            a.counter("savings").decrement()
+            a.counter("purse").increment()
+    assert set(sums) == {100}
+
+
+def test_after_an_exception_nothing_of_a_batch_has_happened(two):
+    a, _ = two
+    with suppress(ZeroDivisionError), a.batch():
+        a.map("m")["k"] = 1
+        a.counter("c").increment(1 // 0)
+    assert a.names() == {}
+
+
+def test_batches_under_asyncio():
+    async def main():
+        async with AsyncioNode(config("n")) as node:
+            with node.batch():
+                node.counter("c").increment()
+                node.set("s").add("x")
+            node.drop("c")
+            return node.names()
+
+    assert asyncio.run(main()) == {"s": "set"}
+
+
+def test_a_dropped_name_is_free_everywhere(two):
+    a, b = two
+    a.set("x").add(1)
+    a.sync(acks=2, timeout=10)
+    b.drop("x")
+    with pytest.raises(KeyError):
+        b.drop("x")
+    b.counter("x").increment()
+    b.sync(acks=2, timeout=10)
+    assert a.names() == {"x": "counter"}
+
+
+def test_what_was_erased_is_on_no_disk(two, tmp_path):
+    a, b = two
+    for name, person in (("people", "ann"), ("staff", "ann"), ("people", "bob")):
+        a.map(name)[f"{person}@example.org"] = f"address of {person}"
+    a.set("online").add("ann@example.org")
+    a.ormap("carts").set("ann@example.org").add("address of ann")
+    a.sync(acks=2, timeout=10)
+    assert shows(tmp_path, b"address of ann")
+    for name in ("people", "staff", "online", "carts"):
+        done = b.erase(name, "ann@example.org", timeout=20)
+        assert (done.complete, done.waiting) == (True, ())
+    assert shows(tmp_path, b"ann@example.org") == shows(tmp_path, b"address of ann") == []
+    assert a.map("people").value == {"bob@example.org": "address of bob"}
+    assert b.erase("pe", prefix=True).complete
+    assert a.names() == {}
+
+
+def test_an_erasure_waits_for_a_program_that_reads_the_database(two, tmp_path, caplog):
+    a, b = two
+    a.map("people")["ann"] = "address of ann"
+    a.sync(acks=2, timeout=10)
+    with closing(sqlite3.connect(tmp_path / "b" / FILE, isolation_level=None)) as reader:
+        reader.execute("BEGIN")
+        reader.execute("SELECT count(*) FROM records").fetchone()
+        done = a.erase("people", "ann", timeout=2)
+        assert (done.complete, done.waiting) == (False, ("b",))
+        assert shows(tmp_path, b"address of ann")
+        caplog.clear()
+        with ThreadPoolExecutor() as pool:
+            again = pool.submit(a.erase, "people", "ann", timeout=30)
+            until(lambda: "another program reads state.db" in caplog.text)
+            b.counter("writes").increment()
+            b.sync(acks=2, timeout=10)
+            assert not again.done()
+            reader.execute("COMMIT")
+            assert again.result().complete
+    assert not shows(tmp_path, b"address of ann")
+
+
+def test_an_erasure_says_who_has_not_confirmed_it(two):
+    a, b = two
+    a.map("m")["k"] = 1
+    a.sync(acks=2, timeout=10)
+    a._node._blocked.add(b.address)
+    b._node._blocked.add(a.address)
+    done = a.erase("m", timeout=1.0)
+    assert (done.complete, "b" in done.waiting) == (False, True)
+    a.counter("c").increment()
+    with pytest.raises(ValueError, match="no keys"):
+        a.erase("c", "k")
+
+
+def test_members_compare_their_data_on_demand(two):
+    a, b = two
+    a.map("m").update({f"k{number}": number for number in range(300)})
+    a.sync(acks=2, timeout=10)
+    store, replication = b._node._peer.store, b._node._peer._replication
+    until(lambda: not replication._unpushed)  # else it would tell of the loss as of a removal
+    with b._door.held():
+        del store.entries[next(key for key in store.entries if b"k200" in key)]
+        store.order.forget()
+    assert "k200" not in b.map("m")
+    assert b.verify(timeout=20) == {"a": 1}
+    assert b.map("m")["k200"] == 200
+    assert a.verify(timeout=20) == {"b": 0}
+
+
+def test_a_watch_goes_on_where_it_was(two):
+    a, _ = two
+    changes = a.watch("m")
+    assert next(changes) == Snapshot({})
+    since = changes.position
+    a.map("m")["k"] = 1
+    assert next(a.watch("m", since=since)) == EntryPut("m", "k", 1)
+
+
+def test_a_full_node_takes_what_others_write(two):
+    a, b = two
+    settings = {"bind": "127.0.0.1:0", "profile": "local", "join": [str(a.address)]}
+    with BlockingNode(Config(name="c", memory_limit="4 KiB", **settings)) as c:
+        c.sync(acks=3, timeout=20)
+        with pytest.raises(OverLimit, match=r"this node is full, .*\(memory_limit is 4096\)"):
+            fill(c)
+        b.map("m").update({f"b{number}": "x" * 100 for number in range(100)})
+        b.sync(acks=3, timeout=20)
+        assert len(c.map("m")) > 100
+        del c.map("m")["b1"]
+        c.map("m")["b2"] = "x"
+        with pytest.raises(OverLimit):
+            c.set("s").add("new")
+
+
+def test_a_node_that_is_full_of_sessions_has_room_when_they_have_ended():
+    with BlockingNode(config("a", memory_limit=20_000)) as node:
+        sessions = node.map("sessions")
+        with suppress(OverLimit):
+            for number in range(1000):
+                sessions.put(f"{number}", "x" * 1000, ttl=2)
+        assert 15 < len(sessions) <= 20
+
+        def has_room():
+            with suppress(OverLimit):
+                return sessions.put("another", "x" * 1000, ttl=60)
+
+        until(has_room)
+        until(lambda: list(sessions) == ["another"])
+
+
+def test_limits_of_keys_values_and_the_disk(tmp_path):
+    settings = {"name": "n", "bind": "127.0.0.1:0", "profile": "local", "data_dir": tmp_path}
+    with BlockingNode(Config(max_value=10, max_key=20, disk_limit="100 KiB", **settings)) as node:
+        with pytest.raises(OverLimit, match="a value of 12 bytes is larger than max_value, 10"):
+            node.register("r").set("x" * 11)
+        with pytest.raises(OverLimit, match=r"a key of .* bytes is longer than max_key, 20"):
+            node.map("m")["x" * 20] = 1
+        with pytest.raises(OverLimit, match="disk_limit is 102400"):
+            fill(node)
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [("max_value", "17 MiB"), ("max_key", 0), ("memory_limit", "much"), ("horizon", 0)],
+)
+def test_limits_that_make_no_sense_are_named(field, value):
+    with pytest.raises(ConfigError, match=field):
+        Config(name="n", **{field: value})
+
+
+def test_a_whole_name_ends_at_all_members(two):
+    a, b = two
+    a.counter("short").increment()
+    a.set("long").add("x")
+    a.expire("short", 0.5)
+    a.expire("long", 0.5)
+    a.expire("long", None)
+    a.sync(acks=2, timeout=10)
+    b.counter("short").increment()
+    until(lambda: a.names() == b.names() == {"long": "set"})
+    with pytest.raises(KeyError):
+        a.expire("short", 1)
+    with pytest.raises(ValueError, match="a name lasts"):
+        a.expire("long", 0)
+
+
+def test_what_an_earlier_release_left_is_kept_until_something_is_erased(tmp_path):
+    settings = Config(name="n", bind="127.0.0.1:0", profile="local", data_dir=tmp_path)
+    with BlockingNode(settings) as node:
+        node.map("m")["k"] = "as it was"
+    with sqlite3.connect(tmp_path / FILE) as database:  # until 0.1.0, there was no such record
+        database.execute("DELETE FROM records WHERE key = ?", (RECORD,))
+        before = dict(database.execute("SELECT key, value FROM records"))
+    database.close()
+    for _ in range(2):
+        with BlockingNode(settings) as node:
+            node.map("m")["k"] = "later"
+        with sqlite3.connect(tmp_path / FORMER) as database:
+            assert dict(database.execute("SELECT key, value FROM records")) == before
+        database.close()
+        assert (tmp_path / FORMER).stat().st_mode & 0o777 == 0o600
+    with BlockingNode(settings) as node:
+        assert node.erase("m").complete
+    assert not (tmp_path / FORMER).exists()
+
+
+def test_a_dropped_name_does_not_end_any_more(two):
+    a, b = two
+    a.set("orders").add("old")
+    a.expire("orders", 1)
+    a.drop("orders")
+    a.set("orders").add("new")
+    a.set("gone").add("x")
+    a.expire("gone", 1)
+    a.set("gone").remove("x")
+    a.expire("gone", None)
+    a.set("other").add("x")
+    a.expire("other", 1.5)
+    a.sync(acks=2, timeout=10)
+    until(lambda: "other" not in b.names())
+    assert b.names() == {"orders": "set"}
+    with pytest.raises(TypeError, match="number of seconds"):
+        a.expire("orders", "1")
+
+
+def test_a_large_name_is_dropped_in_steps(two):
+    a, b = two
+    a.map("m").update({f"k{number}": number for number in range(2500)})
+    a.sync(acks=2, timeout=20)
+    store, steps = a._node._peer.store, []
+    remove = store.remove
+    store.remove = lambda keys: steps.append(len(keys)) or remove(keys)
+    a.drop("m")
+    assert sum(steps) == 2500
+    assert max(steps) <= DROPPED
+    a.counter("m").increment()
+    a.sync(acks=2, timeout=20)
+    assert b.names() == {"m": "counter"}
+
+
+def test_an_erasure_names_members_that_left_with_their_disks(two, tmp_path):
+    a, b = two
+    a.map("m")["k"] = "secret word"
+    a.sync(acks=2, timeout=10)
+    b.close()
+    until(lambda: [member.state for member in a.members()] == ["alive", "left"])
+    done = a.erase("m", timeout=20)
+    assert (done.complete, done.waiting) == (False, ("b",))
+    assert shows(tmp_path / "b", b"secret word")
+    with BlockingNode(
+        Config(
+            name="b",
+            data_dir=tmp_path / "b",
+            bind="127.0.0.1:0",
+            profile="local",
+            join=[str(a.address)],
+        )
+    ) as again:
+        again.sync(acks=2, timeout=20)
+        assert a.erase("m", timeout=20).complete
+        assert not shows(tmp_path, b"secret word")

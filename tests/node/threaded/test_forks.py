@@ -1,0 +1,232 @@
+"""A process that is forked while a node runs: its calls are refused, or it becomes a member."""
+
+import itertools
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from coterie import BlockingNode, Config
+from coterie.node import ForkedError, Snapshot
+from coterie.node.threaded.forks import Siblings
+from tests.node.threaded.test_blocking import config
+from tests.node.waiting import until
+
+FORK = multiprocessing.get_context("fork")
+
+
+def in_child(function):
+    """What a function returns in a forked child, or the name of its error."""
+    out, into = os.pipe()
+    child = os.fork()
+    if not child:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)  # Python's own handler would wait as well
+        signal.alarm(50)
+        try:
+            said = repr(function())
+        except BaseException as error:  # noqa: BLE001  # shown by the parent
+            said = f"{type(error).__name__}: {error}"
+        os.write(into, said.encode())
+        os._exit(0)
+    os.close(into)
+    with open(out) as answer:
+        said = answer.read()
+    os.waitpid(child, 0)
+    return said
+
+
+def test_every_call_in_a_child_is_refused_at_once_and_the_parent_goes_on(tmp_path):
+    with BlockingNode(config("a", data_dir=tmp_path)) as node:
+        visits, watch = node.counter("visits"), node.watch()
+        next(watch)
+        calls = [
+            visits.increment,
+            lambda: visits.value,
+            lambda: node.counter("visits"),
+            lambda: node.sync(acks=1, timeout=30),
+            lambda: node.tags.update(x="y"),
+            lambda: next(watch),
+            node.members,
+            node.leave,
+            node.start,
+        ]
+        for call in calls[:-1]:
+            assert in_child(call).startswith("ForkedError: the node belongs to the process"), call
+        assert in_child(node.close) == "None"
+        visits.increment()
+        node.sync(acks=1, timeout=20)
+        assert visits.value == 1
+
+
+def test_a_fork_while_the_disk_is_busy_does_not_hang(tmp_path):
+    over = threading.Event()
+    with BlockingNode(config("a", data_dir=tmp_path)) as node:
+        entries = node.map("entries")
+
+        def write():
+            for number in itertools.count():
+                entries[f"{number % 5000}"] = number
+                if over.wait(0.0005 if number % 50 == 0 else 0):
+                    return
+
+        writer = threading.Thread(target=write)
+        writer.start()
+        try:
+            for _ in range(20):
+                assert in_child(lambda: entries.get("x")).startswith("ForkedError")
+        finally:
+            over.set()
+            writer.join()
+
+
+def test_a_child_that_wants_to_becomes_a_member(tmp_path):
+    settings = {"data_dir": tmp_path, "tags": {"role": "web"}}
+    with BlockingNode(config("web", **settings), after_fork="rejoin") as node:
+        visits = node.counter("visits")
+        visits.increment()
+        watch = node.watch()
+
+        def work():
+            with pytest.raises(ForkedError, match="a new iterator"):
+                next(watch)
+            assert isinstance(next(node.watch()), Snapshot)
+            visits.increment()
+            node.sync(acks="all", timeout=20)
+            return node.name, visits.value, node.tags["role"]
+
+        assert in_child(work) == "('web-2', 2, 'web')"
+        assert in_child(work) == "('web-2', 3, 'web')", "the lowest number that is free"
+        assert in_child(lambda: node.sync(acks=2, timeout=20)) == "None", "also as the first call"
+        assert visits.value == 3
+        assert node.name == "web"
+
+
+def test_the_first_call_of_each_worker_finds_the_data_of_their_parent():
+    """Not only of its siblings, which are as new."""
+    with BlockingNode(Config.local(f"forks-{os.getpid()}"), after_fork="rejoin") as node:
+        node.map("entries").update({str(number): number for number in range(2000)})
+        with ThreadPoolExecutor(3) as threads:
+            found = [threads.submit(in_child, lambda: len(node.map("entries"))) for _ in range(3)]
+            assert [each.result() for each in found] == ["2000"] * 3
+
+
+def test_workers_join_also_without_a_call_and_leave(tmp_path):
+    with BlockingNode(config("web"), after_fork="rejoin") as node:
+        end = tmp_path / "end"
+        workers = [FORK.Process(target=until, args=(end.exists, 60)) for _ in range(3)]
+        for worker in workers:
+            worker.start()
+        names = ["web", "web-2", "web-3", "web-4"]
+
+        def states():
+            return {member.name: member.state for member in node.members()}
+
+        def ids():
+            return {member.id for member in node.members()}
+
+        until(lambda: states() == dict.fromkeys(names, "alive"))
+        before = ids()
+        os.kill(workers[0].pid, signal.SIGKILL)
+        workers[0].join()  # as servers do: its number is free when it has ended
+        again = FORK.Process(target=until, args=(end.exists, 60))
+        again.start()
+        until(lambda: ids() != before and states() == dict.fromkeys(names, "alive"))
+        end.touch()
+        for worker in [*workers[1:], again]:
+            worker.join(30)
+            assert worker.exitcode == 0
+        until(lambda: list(states().values()) == ["alive", "left", "left", "left"])
+
+
+def test_a_child_of_a_child_that_has_not_rejoined_yet_is_one_more_member():
+    with BlockingNode(config("web"), after_fork="rejoin") as node:
+
+        def work():
+            node.counter("visits").increment()
+            node.sync(acks=2, timeout=20)
+            return node.name
+
+        assert in_child(lambda: (in_child(work), work())) == """("'web-3'", 'web-2')"""
+        assert node.counter("visits").value == 2
+
+
+def test_a_child_that_is_forked_while_the_node_starts_can_start_its_own():
+    node = BlockingNode(config("web"), after_fork="rejoin")
+    looked = threading.Event()
+
+    def start():
+        node._begin()
+        looked.set()
+
+    threading.Thread(target=start).start()
+    looked.wait()
+    assert in_child(lambda: (node.counter("visits").increment(), node.name)[1]) == "'web-2'"
+    node.close()
+
+
+def test_a_node_that_can_rejoin_keeps_no_file():
+    siblings = Siblings()
+    file = siblings._file
+    os.fstat(file)
+    del siblings
+    with pytest.raises(OSError, match="Bad file"):
+        os.fstat(file)
+
+
+def test_a_fork_from_another_thread_while_all_write():
+    """The child has none of these threads, and the locks that they had."""
+    with BlockingNode(config("web")) as node:
+        stop = threading.Event()
+
+        def work():
+            while not stop.is_set():
+                node.counter("visits").increment()
+
+        threads = [threading.Thread(target=work) for _ in range(3)]
+        for thread in threads:
+            thread.start()
+        try:
+            for _ in range(20):
+                assert in_child(node.counter("visits").increment).startswith("ForkedError")
+        finally:
+            stop.set()
+            for thread in threads:
+                thread.join()
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_processes_that_start_anew_have_nodes_of_their_own(method):
+    context = multiprocessing.get_context(method)
+    with BlockingNode(config("a")) as a:
+        with context.Pool(2) as pool:
+            said = pool.map(worker, [(config(f"b{number}", a), 5) for number in range(4)])
+        assert said == [5] * 4
+        until(lambda: a.counter("jobs").value == 20)
+
+
+def worker(job):
+    settings, times = job
+    with BlockingNode(settings) as node:
+        for _ in range(times):
+            node.counter("jobs").increment()
+        node.sync(acks=2, timeout=20)
+    return times
+
+
+def test_a_child_that_starts_another_program_is_no_member():
+    with BlockingNode(config("web"), after_fork="rejoin") as node:
+        program = [sys.executable, "-c", "import time; time.sleep(0.5)"]
+        subprocess.run(program, preexec_fn=time.tzset, check=True)
+        assert [member.name for member in node.members()] == ["web"]
+
+
+def test_what_a_parent_refuses():
+    with pytest.raises(ValueError, match="rejoin"):
+        BlockingNode(config("a"), after_fork="join")
+    assert issubclass(ForkedError, Exception)
