@@ -176,11 +176,13 @@ class Batches:
         if not by_replica:
             del self._of[key]
         if self._latest.get(replica, MAX_COUNTER) <= counter:
-            self._settled.pop(replica, None)
-            self._settled[replica] = self._latest.pop(replica)
-            if len(self._settled) > SETTLED_MAX:
-                del self._settled[next(iter(self._settled))]
+            self._remember_settled(replica, self._latest.pop(replica))
         return ended
+
+    def _remember_settled(self, replica: str, last: int) -> None:
+        self._settled[replica] = max(last, self._settled.pop(replica, 0))
+        if len(self._settled) > SETTLED_MAX:
+            del self._settled[next(iter(self._settled))]
 
     # What messages have to list.
 
@@ -249,6 +251,17 @@ class Batches:
                                 left.append(key)
                             add(keys, key, [(replica, counter, counter)])
 
+    def unlogged(self) -> list[Span]:
+        """Return the end of each replica's last batch that the log no longer has.
+
+        The next process treats these as unclear. It does not know which members this process had
+        stopped waiting for, and such a member may return without the batches.
+        """
+        ends = dict(self._settled)
+        for replica, last in self._unclear.items():
+            ends[replica] = max(last, ends.get(replica, 0))
+        return [(replica, last, last) for replica, last in sorted(ends.items())]
+
     # Comparisons of all keys.
 
     def latest(self) -> list[Span]:
@@ -273,7 +286,7 @@ class Batches:
         """Every replica has these events."""
         for replica, last in [*self._unclear.items()]:
             if stable.holds(replica, 1, last):
-                del self._unclear[replica]
+                self._remember_settled(replica, self._unclear.pop(replica))
 
 
 def _unite(groups: dict[bytes, list[bytes]], one: bytes, other: bytes) -> None:

@@ -888,7 +888,7 @@ class Store(Kernel):
             self._floor_changed = True  # the record of before may stand on another baseline
         if self._floor_changed:
             based = self._floor.baseline is baseline
-            floor = Fragment({}, self._floor, batches=self.batches.unclear())
+            floor = Fragment({}, self._floor, batches=self.batches.unlogged())
             records.append((FLOOR, encode(STORE, floor, based=based)))
         for key, slots in self.unsaved.items():
             if slots:

@@ -225,7 +225,7 @@ class Saved:
         self.floor = CausalContext()
         """The events that are in no log any more."""
         self.unclear: Sequence[Span] = ()
-        """See `Batches.unclear`."""
+        """See `Batches.unlogged`."""
         self.entries: dict[bytes, Entry] = {}
         self.extra: dict[bytes, CausalContext] = {}
         self.log: dict[str, dict[int, bytes]] = {}

@@ -86,6 +86,8 @@ class Driver:
         self.names = {host.name for host in self.hosts}
         self.expelled: set[str] = set()
         """The nodes that an operator has expelled, on any side of a partition."""
+        self.erasures: dict[str, tuple[tuple[str, int], str | None]] = {}
+        """The dot that marks the latest erasure of each name, and the erased key."""
         self.wiretap = Wiretap(self._secret)
         """Opens what is in the log."""
         self.manners: dict[tuple[str, int], tuple[int, bool]] = {}
@@ -289,7 +291,9 @@ class Driver:
     def _do_wake(self, host: Host, peer: Peer) -> None:
         now = self.queue.now
         host.wakes = (now, host.wakes[1] + 1) if host.wakes[0] == now else (now, 1)
-        if host.wakes[1] > WAKES_MAX:
+        millisecond, count = host.recent_wakes
+        host.recent_wakes = now // 10**6, count + 1 if millisecond == now // 10**6 else 1
+        if host.wakes[1] > WAKES_MAX or count > 50 * WAKES_MAX:  # also timers of 1 ns in a loop
             self.watch.stuck(host, now)
         self._at = self.trace.record(now, WAKE, host.index)
         clock = host.clocks.monotonic()
@@ -300,8 +304,7 @@ class Driver:
     def perform(self, host: Host, peer: Peer, clock: int) -> None:
         """Perform the effects of a process in order, and set its timer."""
         host.in_step = False
-        if host.hostname:
-            host.member = peer.name
+        host.member = peer.name
         self.watch.stepped(host, peer, self.queue.now, clock)
         trouble = ""
         for effect in peer.effects():

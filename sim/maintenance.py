@@ -6,10 +6,14 @@ from __future__ import annotations
 
 from coterie.crdt import LWWMap
 from coterie.crdt.backup import Backup, Undelete, ranges
-from coterie.crdt.erasure import keys_of, mark
+from coterie.crdt.erasure import keys_of, mark, remove_counter_tombstones
 from coterie.crdt.keys import encode_key
 from coterie.crdt.paths import section
+from coterie.gossip.coordination.services import provider_of
+from coterie.sim.environment import byzantine
 from coterie.sim.environment.event_queue import nanoseconds
+from coterie.sim.environment.random_streams import stream
+from coterie.sim.environment.trace import Kind
 from coterie.sim.node_handle import Handle
 
 
@@ -22,7 +26,69 @@ def erase(node: Handle, name: str, key: str | None) -> bool:
         return False
     if not store.remove(keys):
         return False
-    mark(store)
+    replica, counter = mark(store)
+    node._world.erasures[name] = (replica, counter), key
+    return True
+
+
+def purge(node: Handle, name: str) -> bool:
+    """Remove the counter tombstones of the latest erasure of `name`, if that erasure is stable."""
+    store = node._speaking().store
+    dot, key = node._world.erasures.get(name, (None, None))
+    if dot is None or dot not in store.stable:
+        return False
+    remove_counter_tombstones(store, name, key, prefix=False)
+    return True
+
+
+def verify(node: Handle, other: Handle) -> bool:
+    """Start a range sync with `other`. Return False if the node cannot start one now."""
+    peer = node._speaking()
+    has_started = node.name != other.name and peer.verify(other._host.member, node._clock)
+    node._perform(peer)
+    return has_started
+
+
+def join(node: Handle, other: Handle) -> bool:
+    """Send join requests to the address of `other`. Return False if that is the node itself."""
+    peer, addresses = node._speaking(), [other._host.address]
+    if node.name == other.name:
+        return False
+    peer.join(addresses, node._clock, gone=addresses)  # as after a change of a DNS record
+    peer.call_again(peer.silent(addresses), node._clock)
+    node._perform(peer)
+    return True
+
+
+def notice_exit(node: Handle, other: Handle) -> bool:
+    """Tell the node that the process of `other` has exited. Return False if it has not."""
+    peer, watch = node._speaking(), node._world.watch
+    boot = watch.exemptions.boots.get(other._host.index)
+    if boot is None or boot.exited is None:
+        return False
+    node._disturb(Kind.SAY, f"learns that {other.name} has exited")
+    watch.verdicts.exit_reported(node._host, boot.peer._membership.me)
+    peer.ended(boot.peer.store.replica, node._clock)
+    node._perform(peer)
+    return True
+
+
+def lose_services(node: Handle) -> bool:
+    """Remove the service records of the other running members. Return False if there are none."""
+    peer = node._speaking()
+    services, others = peer.services, peer._membership.others()
+    held = [key for other in others for key in services._held.get(provider_of(other), ())]
+    node._disturb(Kind.SAY, f"removes {len(held)} service records")
+    peer.store.remove([services._map.full(key) for key in held])
+    return bool(held)
+
+
+def garble(node: Handle, frames: int) -> bool:
+    """Make the node send a malformed variant before each of its next `frames` frames."""
+    peer, world = node._speaking(), node._world
+    node._disturb(Kind.SAY, f"garbles {frames} messages")
+    world.network.intact = False
+    byzantine.garble(peer, stream(world.seed, node.name, "garble", world.queue.now), frames)
     return True
 
 

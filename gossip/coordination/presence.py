@@ -289,10 +289,13 @@ class Presences:
         keys = list(
             islice((key for replica in due for key in self._held[replica]), WRITTEN_AT_ONCE)
         )
-        if keys and self._maps.may_write:
+        may_write = self._maps.may_write
+        if keys and may_write:
             self._delete(keys)
         if self._over:
-            wait = 1 if due else min(self._over.values()) + grace - now
+            wait = min(self._over.values()) + grace - now
+            if due:
+                wait = 1 if may_write else SECOND
             self._timers.set("presence", now + max(wait, 1), self._tidy)
 
     def _delete(self, keys: list[str]) -> None:

@@ -10,9 +10,10 @@ from collections import deque
 from collections.abc import Mapping
 from typing import TypeVar
 
-from coterie.crdt import CrdtError
+from coterie.crdt import CausalContext, CrdtError
 from coterie.crdt.write_limits import Limits
 from coterie.gossip import Address, Peer, Timing, UserEffect
+from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.sim.environment.clocks import Clocks
 from coterie.sim.environment.disk import Disk
@@ -74,7 +75,7 @@ class Host:
         self.index = index
         self.name = f"n{index}"
         self.member = self.name
-        """The name of its latest process as a member. It differs only with `hostname`."""
+        """The name of its latest process as a member. It differs after a rename."""
         self.hostname = ""
         """If set, the member is given no name, and derives one from this."""
         self.diskless = False
@@ -82,6 +83,8 @@ class Host:
         self.memory_limit = 0
         self.expected: list[str] | None = None
         self.address = address_of(index)
+        self.address_from = AddressFrom.SOCKET
+        self.second_address: Address | None = None
         uptime = int.from_bytes(derived(seed, self.name, "uptime", size=8)) % (1000 * SECOND)
         self.clocks = Clocks(queue, uptime)
         self.disk = Disk(seed, self.name)
@@ -123,7 +126,9 @@ class Host:
         self.at_timer = False  # whether that event is its timer
         self.due: int | None = None  # the time of its one timer in the event queue
         self.received: list[UserEffect] = []  # the events that it told its user
+        self.watch_position: tuple[bytes, CausalContext] | None = None  # of its latest `inspect`
         self.wakes = (0, 0)  # (time, count) of its latest timers
+        self.recent_wakes = (0, 0)  # the same, by millisecond
 
     def boot(self, seed: int, secret: bytes, now: int) -> Peer:
         """A new process, not started yet, from the records on the disk.
@@ -138,7 +143,11 @@ class Host:
         self.peer = peer = Peer(
             name=self.hostname or self.name,
             spare_names=bool(self.hostname),
-            address=self.address,
+            address=self.address._replace(host=f"172.17.0.{self.index % 250 + 2}")
+            if self.address_from is AddressFrom.GUESS
+            else self.address,
+            address_from=self.address_from,
+            second_address=self.second_address,
             secret=secret,
             wall=self.clocks.wall,
             uptime=self.clocks.monotonic,

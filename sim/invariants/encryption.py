@@ -41,6 +41,7 @@ class SealingChecker:
         self._altered: dict[bytes, None] = {}
         self._handed: dict[tuple[int, int], int] = {}  # altered ones, by host and boot
         self._begun = self._sent = 0
+        self._previous = b""
         self.busy = 0
         """The last time that something happened for which members send more datagrams."""
 
@@ -57,8 +58,10 @@ class SealingChecker:
         for marker in self._markers:
             if marker in datagram:
                 self._report("secret", host.name, now, f"{marker!r} is readable in a datagram")
-        if decode_notice(datagram) is None:  # a notice quotes a nonce, and seals nothing
+        # A notice only quotes a nonce, and a member with two addresses gets a datagram at both.
+        if datagram is not self._previous and decode_notice(datagram) is None:
             self._used(nonce_of(datagram), host, now)
+        self._previous = datagram
         self._sent += 1
         checks = self._report.checks
         checks["nonce"] += 1

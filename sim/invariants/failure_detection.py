@@ -63,6 +63,7 @@ class VerdictsChecker:
         self._last: dict[tuple[int, int, str], tuple[str, int]] = {}
         """By host, boot and member: the last reported state, and when the member joined, by the
         clock of the process."""
+        self._known_exits: set[tuple[int, str, int]] = set()
         self.woke = False
         """Whether a timer caused the present step, and not a datagram."""
 
@@ -70,6 +71,10 @@ class VerdictsChecker:
         """A member declares another failed."""
         key = about.name, about.epoch, about.incarnation
         self._condemned.setdefault(key, {})[accuser] = None
+
+    def exit_reported(self, host: Host, about: Claim) -> None:
+        """Record that the operating system told a member that another process has exited."""
+        self._known_exits.add((host.index, about.name, about.epoch))
 
     def stepped(self, host: Host, peer: Peer, clock: int) -> None:
         """A process handled a datagram, a timer or a call; `clock` is its own monotonic time."""
@@ -133,6 +138,8 @@ class VerdictsChecker:
         timing, cases = peer._timing, peer.why(claim.name)
         if timing.verdicts < 2 or not cases or cases[0].outcome != "failed":
             return  # when one verdict suffices, every accuser is believed at once
+        if (host.index, claim.name, claim.epoch) in self._known_exits:
+            return  # a process that has exited cannot refute
         case = cases[0]
         self._report.checked("patient")
         assert case.ended is not None

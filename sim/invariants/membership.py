@@ -128,7 +128,7 @@ class MembersChecker:
         self._met |= {
             each.member for each in self._hosts if each.name in self._met
         }  # renamed since
-        if waited < SILENT_AFTER and not any(known(name) for name in self._met - {host.member}):
+        if waited < SILENT_AFTER and not any(known(name) for name in self._met - {peer.name}):
             heard = peer._membership.addresses() | reconnect._answers.keys()
             for address, name in reconnect._joins.items():
                 if address not in heard and known(name) is None:

@@ -18,7 +18,8 @@ from typing import Any
 from coterie.crdt import CrdtError, InsufficientRights, OutOfRange
 from coterie.crdt.errors import OverLimit
 from coterie.gossip.member import is_name
-from coterie.sim import maintenance
+from coterie.gossip.members.address_discovery import AddressFrom
+from coterie.sim import inspection, maintenance
 from coterie.sim.environment.disk import Health
 from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
@@ -121,11 +122,15 @@ def configure(
     late: bool = False,
     memory_limit: int = 0,
     expects_all: bool = False,
+    address: str = "",
 ) -> bool:
     """Change the settings of a node that has not started yet.
 
     With `hostname`, the member has no configured name. With `late`, the node does not start until
-    a `restart` step. With `expects_all`, its setting `expected` names all nodes.
+    a `restart` step. With `expects_all`, its setting `expected` names all nodes. `address` is
+    "configured" if the node never changes its address, "guessed" if it first announces an address
+    that no member reaches, "dual" if it sends from a second, IPv6 address, and "translated" if it
+    does so without announcing that address.
     """
     host = sim._hosts[node]
     if host.boots:
@@ -135,6 +140,14 @@ def configure(
     host.hostname = hostname or host.hostname
     host.memory_limit = memory_limit or host.memory_limit
     host.expected = [*sim._hosts] if expects_all else host.expected
+    if address == "configured":
+        host.address_from = AddressFrom.CONFIGURATION
+    elif address == "guessed":
+        host.address_from, sim._world.calm = AddressFrom.GUESS, False
+    elif address in ("dual", "translated"):
+        host.seen_as = host.address._replace(host=f"fd00::{host.index + 1:x}")
+        host.second_address = host.seen_as if address == "dual" else None
+        sim._world._at_address[host.seen_as] = sim._world._given[host.seen_as] = host
     return True
 
 
@@ -334,6 +347,24 @@ def lie(sim: Simulation, node: str, what: str, about: str, accuser: str | None =
 
 
 @action()
+def garble(sim: Simulation, node: str, times: int = 1) -> bool:
+    """Send a malformed variant before each of the next `times` messages of a member."""
+    return _possible(lambda: maintenance.garble(sim[node], times))
+
+
+@action()
+def lose_services(sim: Simulation, node: str) -> bool:
+    """Remove the service records of the other members, which have to write them again."""
+    return _possible(lambda: maintenance.lose_services(sim[node]))
+
+
+@action()
+def notice_exit(sim: Simulation, node: str, who: str) -> bool:
+    """Report a crashed process to a member, as the operating system does within a local group."""
+    return _possible(lambda: maintenance.notice_exit(sim[node], sim[who]))
+
+
+@action()
 def expel(sim: Simulation, node: str, who: str, secret: str) -> bool:
     """An operator expels a member: this becomes the only secret, and all others get it."""
     return _possible(lambda: sim[node].expel(who, secret))
@@ -457,6 +488,30 @@ def restore(sim: Simulation, node: str, name: str) -> bool:
     """Merge the backup of this name."""
     pieces = sim.backups.get(name)
     return pieces is not None and _possible(lambda: maintenance.restore(sim[node], pieces))
+
+
+@action(speech=True)
+def inspect(sim: Simulation, node: str) -> bool:
+    """Read every view of a node, and check that the views agree."""
+    return _possible(lambda: inspection.inspect(sim[node]))
+
+
+@action(speech=True)
+def verify(sim: Simulation, node: str, who: str) -> bool:
+    """Compare all data with another member, as `coterie verify` does."""
+    return _possible(lambda: maintenance.verify(sim[node], sim[who]))
+
+
+@action(speech=True)
+def join(sim: Simulation, node: str, who: str) -> bool:
+    """Add the address of another node to the join addresses of a running member."""
+    return _possible(lambda: maintenance.join(sim[node], sim[who]))
+
+
+@action(speech=True)
+def purge(sim: Simulation, node: str, name: str) -> bool:
+    """Remove the counter tombstones of an erased name, once all members have seen the erasure."""
+    return _possible(lambda: maintenance.purge(sim[node], name))
 
 
 def _possible(say: Callable[[], bool]) -> bool:

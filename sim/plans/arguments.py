@@ -222,6 +222,7 @@ CHECKS: Mapping[str, Check] = {
         "times": _number(1, TIMES_MAX),
         "size": _number(1, SIZE_MAX),
         "shape": _one_of(SHAPES, "shape"),
+        "address": _one_of(("configured", "guessed", "dual", "translated"), "address"),
         "what": _one_of(LIES, "lie"),
         "verb": _one_of(("put", "get", "list", "delete"), "verb"),
     }.items()

@@ -28,7 +28,7 @@ class Threshold(NamedTuple):
     high: int | float
 
 
-THRESHOLDS: Mapping[str, Threshold] = {
+REPLICATION_THRESHOLDS: Mapping[str, Threshold] = {
     "range_hash_min_keys": Threshold("gossip.replication.range_sync_client.FEW_KEYS", 1, 30),
     "range_keys": Threshold("gossip.replication.range_sync_client.RANGE_KEYS", 2, 12),
     "fetched_keys": Threshold("gossip.replication.range_sync_client.FETCHED_KEYS", 4, 60),
@@ -59,7 +59,47 @@ THRESHOLDS: Mapping[str, Threshold] = {
     ),
     "session_key_lifetime": Threshold("gossip.peer.RENEW_AFTER", 20.0, 60.0),
 }
-"""The thresholds by their names in plans."""
+"""The thresholds of replication and garbage collection, which most plans lower."""
+
+OTHER_THRESHOLDS: Mapping[str, Threshold] = {
+    "chunk_transfers": Threshold("gossip.chunking.MAX_TRANSFERS", 4, 8),
+    "rtt_filters": Threshold("gossip.coordinates.MAX_FILTERED", 1, 3),
+    "cached_owners": Threshold("gossip.coordination.ownership.OWNERS_KEPT", 1, 4),
+    "invalidated_keys": Threshold("gossip.coordination.invalidations.KEYS_MAX", 1, 2),
+    "quota_responses": Threshold("gossip.coordination.quota_borrowing.ANSWERS_KEPT", 1, 4),
+    "undecryptable_sources": Threshold("gossip.decrypt_failures.SOURCES_MAX", 1, 2),
+    "rate_limited_sources": Threshold("gossip.rate_limit.SOURCES_MAX", 1, 3),
+    "remembered_warnings": Threshold("gossip.operator_warnings.TROUBLES_MAX", 1, 2),
+    "stream_heads": Threshold("gossip.messaging.broadcasts.MAX_HEADS", 2, 3),
+    "repair_datagrams": Threshold("gossip.messaging.broadcasts.REPAIR_DATAGRAMS", 1, 3),
+    "relayed_event_bytes": Threshold("gossip.messaging.broadcasts.MAX_KEPT_BYTES", 200, 5000),
+    "waiting_events": Threshold("gossip.messaging.event_stream.MAX_WAITING", 2, 8),
+    "repaired_streams": Threshold("gossip.messaging.gap_repair.MAX_GAPS", 1, 2),
+    "queued_events": Threshold("gossip.messaging.transmit_queue.MAX_QUEUED", 4, 16),
+    "partial_events": Threshold("gossip.messaging.reassembly.MAX_BEGUN", 1, 2),
+    "burst_recipients": Threshold("gossip.messaging.bursts.DIRECT", 2, 3),
+    "open_queries": Threshold("gossip.messaging.queries.MAX_OPEN", 1, 2),
+    "pending_queries": Threshold("gossip.messaging.queries.MAX_ASKED", 1, 2),
+    "unacknowledged_responses": Threshold("gossip.messaging.queries.MAX_UNACKED", 1, 2),
+    "suspect_probes": Threshold("gossip.probing.prober.MAX_SUSPECT_PROBES", 2, 6),
+    "relayed_probes": Threshold("gossip.probing.prober.MAX_RELAYED", 2, 6),
+    "admission_contexts": Threshold("gossip.readiness.CONTEXTS_MAX", 1, 2),
+    "own_shard_writes": Threshold("gossip.sharding.coordinator.OWN_MAX", 1, 3),
+    "moved_shard_bytes": Threshold("gossip.sharding.rebalancing.MOVED_BYTES", 20, 400),
+    "shard_chunk_bytes": Threshold("crdt.shard.PART_BYTES", 10, 200),
+    "sorted_keys": Threshold("crdt.key_index.SORTED_AT_ONCE", 1, 8),
+    "hashed_leaves": Threshold("crdt.leaf_hashes.HASHED_AT_ONCE", 1, 8),
+    "pulled_keys": Threshold("crdt.batch.MISSING_KEYS", 1, 8),
+    "undeleted_counters": Threshold("crdt.backup.WRITTEN_AT_ONCE", 1, 2),
+    "presence_grace": Threshold("gossip.coordination.presence.GRACE", 0.5, 5.0),
+    "service_renewal": Threshold("gossip.coordination.services.RENEW", 2.0, 20.0),
+    "service_check": Threshold("gossip.coordination.services.LOOK", 1.0, 5.0),
+    "service_restore": Threshold("gossip.coordination.services.RESTORE", 1.0, 5.0),
+}
+"""The capacities of tables and queues, and rare timers, which fewer plans lower."""
+
+THRESHOLDS = {**REPLICATION_THRESHOLDS, **OTHER_THRESHOLDS}
+"""All thresholds by their names in plans."""
 
 
 def checked(overrides: Mapping[str, Any]) -> dict[str, int]:

@@ -57,6 +57,49 @@ def operations(random: Random, names: Sequence[str], seconds: float) -> list[Ste
     return steps
 
 
+def rare_operations(
+    random: Random, names: Sequence[str], seconds: float, steps: Sequence[Step]
+) -> list[Step]:
+    """Draw unusual addresses, operator commands and malformed messages, and follow up `steps`."""
+    drawn: list[Step] = []
+
+    def add(at: float, do: str, **arguments: Any) -> None:
+        if at < seconds:
+            drawn.append(Step(round(at, 3), do, {"node": random.choice(names), **arguments}))
+
+    def times(maximum: int) -> list[float]:
+        count = random.randint(1, maximum) if random.random() < 0.5 else 0
+        return [random.uniform(0.5, seconds) for _ in range(count)]
+
+    for name in names if random.random() < 0.4 else ():
+        if address := random.choice(["", "configured", "guessed", "dual", "translated"]):
+            add(0.0, "configure", node=name, address=address)
+    for at in times(20):
+        add(at, "inspect")
+    for at in times(3):
+        add(at, "verify", who=random.choice(names))
+    for at in times(3):
+        add(at, "join", who=random.choice(names))
+    for at in times(4):
+        add(at, "stand", name="council", majority=True)
+    for at in times(4):
+        add(at, "garble", times=amount(random, 50, 500))
+    for step in steps:
+        if step.do == "crash" and random.random() < 0.2:
+            add(step.at + between(random, 0.001, 2.0), "notice_exit", who=step.arguments["node"])
+        elif step.do == "restart" and random.random() < 0.1:
+            add(step.at + 0.001, "join", node=step.arguments["node"], who=random.choice(names))
+        elif step.do == "offer" and random.random() < 0.1:
+            add(step.at + between(random, 0.1, 5.0), "lose_services")
+        elif step.do in ("hit", "sharded") and random.random() < 0.02:
+            add(step.at + between(random, 0.01, 2.0), "inspect", node=step.arguments["node"])
+        elif step.do == "erase":
+            for name in names:
+                at = step.at + between(random, 0.5, 8.0)
+                add(at, "purge", node=name, name=step.arguments["name"])
+    return drawn
+
+
 def _backups(random: Random, add: Add) -> None:
     for _ in range(random.randint(1, 3)):
         add("backup", name="nightly")

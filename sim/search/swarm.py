@@ -14,7 +14,7 @@ Reference: Groce et al.: Swarm Testing (2012).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from random import Random
 
 from coterie.gossip import Timing
@@ -24,7 +24,7 @@ from coterie.sim.environment.random_streams import stream
 from coterie.sim.plans.arguments import SIZE_MAX
 from coterie.sim.plans.distributions import amount, between, moment
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.thresholds import THRESHOLDS
+from coterie.sim.plans.thresholds import OTHER_THRESHOLDS, REPLICATION_THRESHOLDS, Threshold
 from coterie.sim.plans.workload import (
     WORK,
     change,
@@ -43,7 +43,7 @@ from coterie.sim.search.fault_classes import (
     WEATHER,
     Scene,
 )
-from coterie.sim.search.operations import operations, settings
+from coterie.sim.search.operations import operations, rare_operations, settings
 from coterie.sim.search.stories import STORIES
 
 SIZES = {3: 6, 4: 5, 5: 6, 6: 3, 7: 2, 8: 1, 9: 1, 12: 1}
@@ -91,6 +91,9 @@ SHARDED = 0.1
 DISMISSED = 0.3
 """Probability that an operator forces a crashed member to leave."""
 
+RARE_OPERATIONS = 0.4
+"""Probability that a plan with faults has rare operations and smaller tables."""
+
 STORY = 0.5
 """Probability that a plan with faults has a story (`stories.py`)."""
 
@@ -136,6 +139,11 @@ def draw(seed: int) -> Plan:
     steps += operations(stream(seed, "plan", "operations"), names, seconds)
     if on or story:
         steps += settings(stream(seed, "plan", "settings"), names, seconds, on)
+    lowered = thresholds(stream(seed, "plan", "thresholds"), REPLICATION_THRESHOLDS)
+    rare = stream(seed, "plan", "rare operations")
+    if (on or story) and rare.random() < RARE_OPERATIONS:
+        steps += rare_operations(rare, names, seconds, steps + story)
+        lowered |= thresholds(rare, OTHER_THRESHOLDS)
     return Plan(
         nodes=nodes,
         seconds=seconds,
@@ -144,7 +152,7 @@ def draw(seed: int) -> Plan:
         timing=timing(stream(seed, "plan", "timing"), patient=not on)
         | horizon(stream(seed, "plan", "horizon"))
         | (moving(stream(seed, "plan", "moving shards")) if spread else {}),
-        thresholds=thresholds(stream(seed, "plan", "thresholds")),
+        thresholds=lowered,
         settle=SETTLE_SECONDS,
         steps=tuple(sorted(steps + story, key=lambda step: step.at)),
     )
@@ -231,14 +239,14 @@ def horizon(random: Random) -> dict[str, float]:
     return {"horizon_events": amount(random, 5, 200)} if drawn < 0.2 else {}
 
 
-def thresholds(random: Random) -> dict[str, float]:
+def thresholds(random: Random, table: Mapping[str, Threshold]) -> dict[str, float]:
     """Draw lower thresholds: none, some, or most of them."""
     share = random.choice([0.0, 0.3, 0.6, 0.9])
     return {
         name: amount(random, low, int(high))
         if type(low) is int
         else round(between(random, low, high), 1)
-        for name, (_, low, high) in THRESHOLDS.items()
+        for name, (_, low, high) in table.items()
         if random.random() < share
     }
 

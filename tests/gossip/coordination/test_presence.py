@@ -109,3 +109,17 @@ def test_an_interrupt_in_the_middle_leaves_nothing_wrong(sim, monkeypatch):
             presence.entries("lobby")
     assert presence.entries("lobby") == ["ann"]
     assert len(list(presence.held("lobby"))) == 1
+
+
+def test_a_member_that_cannot_delete_stale_entries_does_not_spin():
+    sim = Simulation(nodes=3, seed=5)
+    sim.run(5.0)
+    sim["n1"].arrive("lobby", "ann")
+    sim.run(1.0)
+    sim["n1"].crash()
+    sim["n1"].restart()
+    for name in ("n0", "n1", "n2"):
+        sim[name]._peer()._maps.leaves = True  # as during a long handover
+    sim.run(150.0)
+    sim.check()
+    assert sim["n0"].present("lobby") == []

@@ -25,8 +25,14 @@ GOOD: list[tuple[str, dict[str, Any]]] = [
     ("sharded", {"node": "n0", "verb": "put", "key": "k"}),
     ("stand", {"node": "n0", "name": "job"}),
     ("resign", {"node": "n0", "name": "job"}),
+    ("inspect", {"node": "n0"}),
+    ("verify", {"node": "n1", "who": "n0"}),
+    ("join", {"node": "n0", "who": "n1"}),
+    ("garble", {"node": "n0", "times": 5}),
+    ("lose_services", {"node": "n0"}),
     ("crash", {"node": "n1", "power": True}),
     ("crash", {"node": "n2"}),
+    ("notice_exit", {"node": "n0", "who": "n2"}),
     ("swap", {"a": "n1", "b": "n2"}),
     ("restart", {"node": "n2"}),
     ("restart", {"node": "n1", "lose_disk": True}),
@@ -105,7 +111,12 @@ def test_every_action_happens() -> None:
     assert act(sim, "configure", {"node": "n0", "expects_all": True})
     sim.boot()
     sim.run(5.0)
-    seen = {"configure", *(name for name, arguments in GOOD if act(sim, name, arguments))}
+    assert act(sim, "offer", {"node": "n1", "name": "web"})
+    assert act(sim, "increment", {"node": "n1", "name": "erased", "amount": 1})
+    assert act(sim, "erase", {"node": "n1", "name": "erased"})
+    sim.run(10.0)
+    assert act(sim, "purge", {"node": "n1", "name": "erased"})
+    seen = {"configure", "purge", *(name for name, arguments in GOOD if act(sim, name, arguments))}
     # Nobody is missed yet, and nobody has confirmed the new secret.
     assert seen == set(ACTIONS) - {"force_leave", "remove_secret"}
     sim.run(5.0)

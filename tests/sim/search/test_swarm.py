@@ -105,6 +105,7 @@ def test_without_classes_there_is_nothing_but_users(plans: list[Plan]) -> None:
 
 def test_one_class_less_leaves_all_else_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(swarm, "STORY", 0.0)  # a story keeps only a sample of the classes
+    monkeypatch.setattr(swarm, "RARE_OPERATIONS", 0.0)  # they follow up the other steps
     seed = next(seed for seed in SEEDS if {"pause", "loss"} < classes(seed))
     whole, on = draw(seed), classes(seed)
     monkeypatch.setattr(swarm, "classes", lambda _: on - {"pause", "loss"})

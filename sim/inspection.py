@@ -1,0 +1,103 @@
+"""The plan step `inspect`: reads everything that an application or an operator can read.
+
+A node answers the same question through several indexes and caches. The step compares them, and
+reports a difference as a violation of the invariant `sound`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from coterie.gossip import Peer
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.coordination import RATE, key_of
+from coterie.sim.invariants.sharding import place_of
+from coterie.sim.node_handle import Handle
+
+WINDOW_NS = 2 * SECOND
+"""The window length of the rate limits in random plans."""
+
+MAX_WATCHED_KEYS = 50
+"""The maximum number of changed keys that a resumed watch accepts in place of a snapshot."""
+
+
+def inspect(node: Handle) -> bool:
+    """Compare the views of a node, and ask the other members for their configured secrets."""
+    peer, host, world = node._speaking(), node._host, node._world
+    world.watch.report.checked("sound")
+    checks = (*_members(peer), *_coordination(peer), *_services(peer), *_data(peer, host))
+    for what, is_consistent in checks:
+        if not is_consistent:
+            world.watch.report("sound", host.name, world.queue.now, f"the views of {what} differ")
+    peer.keys.ask()
+    node._perform(peer)
+    return True
+
+
+def _members(peer: Peer) -> Iterator[tuple[str, bool]]:
+    members, absent = peer.members(), peer.absent()
+    others = [member for member in members if member.name != peer.name]
+    running = {member.name for member in others if member.state in ("alive", "suspect")}
+    failed = {member.name for member in (*others, *absent) if member.state == "failed"}
+    yield "the states", peer.count_states() == Counter(m.state for m in (*members, *absent))
+    yield "the running members", {*peer.running()} == running
+    yield "the failed members", {*peer.failed()} == failed
+    yield "the number of members", peer.count_others()[0] == len(others)
+    yield "the acknowledgements", {*peer.held_by(peer.context())} <= {m.name for m in others}
+    yield "the unreachable members", peer.unreached().keys() <= running
+    yield "convergence", peer.joined or not peer.converged()
+    for member in members:
+        yield member.name, peer.member(member.name) == member
+        for other in members[:2]:
+            rtt = peer.rtt(member.name, other.name)
+            yield "a round-trip time", rtt is None or rtt >= 0
+
+
+def _coordination(peer: Peer) -> Iterator[tuple[str, bool]]:
+    presences, elections, ownership = peer.presences, peer.elections, peer.ownership
+    for topic, count in presences.topics().items():
+        entries = presences.entries(topic)
+        yield topic, count == presences.count(topic) == len(entries)
+        yield topic, all(presences.has(topic, entry) for entry in entries)
+    for name in elections.names():
+        leader = elections.leader(name)
+        yield name, leader is None or leader[0] in elections.candidates(name)
+    for limit in map(key_of, ("calls", "logins")):
+        yield "a rate limit", min(peer.counts.counted(limit, WINDOW_NS)) >= 0
+        yield "a quota", peer.shares.left(limit, WINDOW_NS, RATE) <= RATE
+    for key in ("north", "east", "south", "west", 7):
+        yield "an owner", ownership.owners(key, 2)[:1] == [ownership.owner(key)]
+
+
+def _services(peer: Peer) -> Iterator[tuple[str, bool]]:
+    services = peer.services
+    for name in services.names():
+        for found in services.found(name):
+            yield name, services.member_with(found.id) is not None
+    yield "the local services", services.count_own() >= len(services.own())
+    for member in peer.members():
+        for found in services.offered_by(member.name):
+            yield found.record.name, found in services.found(found.record.name)
+
+
+def _data(peer: Peer, host: Host) -> Iterator[tuple[str, bool]]:
+    store, names = peer.store, peer.names()
+    yield "the names", peer.names("s") == {k: v for k, v in names.items() if k.startswith("s")}
+    peer.shards.check()
+    view = peer.shards.view()
+    yield "the shards", view.held == sum(copy.whole for copy in peer.shards.copies.values())
+    for number, key in map(place_of, ("paprika-0", "paprika-1")):
+        is_served = peer.sharded.here(number, key) is not None
+        yield "a shard", not is_served or peer.shards.copies[number].whole
+    if host.watch_position is not None:
+        position, seen = host.watch_position
+        changed = store.changed_since(position, MAX_WATCHED_KEYS)
+        written = {
+            key
+            for key, entry in store.entries.items()
+            if any(write[1:3] not in seen and write[1:3] in store.context for write in entry)
+        }
+        yield "a resumed watch", changed is None or written <= {*changed}
+    host.watch_position = store.position(seen := peer.context()), seen
