@@ -25,6 +25,7 @@ from coterie.node.config import Config
 from coterie.node.json_values import plain, printable
 from coterie.node.messaging import Question
 from coterie.node.node import Node
+from coterie.node.log_events import LogMessage, log_event
 
 log = logging.getLogger("coterie")
 
@@ -41,7 +42,7 @@ TOGETHER = 4
 """Commands that answer queries of one topic at the same time."""
 
 
-def missing(config: Config) -> list[str]:
+def missing(config: Config) -> list[LogMessage]:
     """A sentence for each command that cannot be run as things are."""
     sentences = []
     for setting, commands in (("on_query", config.on_query), ("on_event", config.on_event)):
@@ -51,8 +52,9 @@ def missing(config: Config) -> list[str]:
                 why = "is not executable" if Path(program).is_file() else "is not there"
                 path = os.environ.get("PATH", os.defpath)
                 where = Path(program).absolute() if "/" in program else f"PATH={path}"
-                sentence = f"{setting}: the command {program!r} for {topic!r} {why} ({where})"
-                sentences.append(sentence)
+                command = f"{program!r} for {topic!r} {why} ({where})"
+                event = log_event("command.missing", command=command)
+                sentences.append(LogMessage(f"{setting}: the command {command}", event))
     return sentences
 
 
@@ -85,7 +87,7 @@ class Handlers:
                 commands = self._node.config.on_event
                 if not isinstance(event, UserEvent):
                     if commands:
-                        log.warning("up to %d events are lost to the commands", event.missed)
+                        log.warning("up to %d events are lost to the commands", event.missed, extra=log_event("broadcast.lost", "count"))
                 elif event.topic in commands:
                     if event.topic not in queues:
                         queue = trio.open_memory_channel[tuple[UserEvent, str]](EVENTS_MAX)
@@ -96,7 +98,7 @@ class Handlers:
                     except trio.WouldBlock:
                         if not dropped[event.topic]:
                             text = "events about %r are dropped: %d wait for the command"
-                            log.warning(text, event.topic, EVENTS_MAX)
+                            log.warning(text, event.topic, EVENTS_MAX, extra=log_event("broadcast.dropping", "topic", "waiting"))
                         dropped[event.topic] += 1
 
     def follow_settings(self) -> None:
@@ -123,7 +125,7 @@ class Handlers:
         if self._queries[topic] >= QUERIES_MAX or self._queries.total() >= ALL_QUERIES_MAX:
             if topic not in self._full:
                 self._full.add(topic)
-                log.warning("queries about %r are declined: too many wait for the command", topic)
+                log.warning("queries about %r are declined: too many wait for the command", topic, extra=log_event("query.declined", "topic"))
             return {"error": "declined: too many queries wait for the command"}
         self._queries[topic] += 1
         try:
@@ -142,7 +144,7 @@ class Handlers:
         """Run the command of a topic for one event after the other: that which it had then."""
         async for event, line in waiting:
             if count := dropped.pop(event.topic, 0):
-                log.warning("%d events about %r were dropped", count, event.topic)
+                log.warning("%d events about %r were dropped", count, event.topic, extra=log_event("broadcast.dropped", "count", "topic"))
             run = Run(line, answers=False)
             await self._carry_out(run, event.origin, event.topic, event.payload)
 
@@ -175,5 +177,5 @@ class Handlers:
                     topic,
                     printable(origin),
                     run.fault,
-                    last and f": {last}",
+                    last and f": {last}", extra=log_event("command.failed", "command", "kind", "topic", "member", "reason", "output"),
                 )

@@ -42,8 +42,18 @@ from coterie.node.log_prefix import NAMES
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader, Lagged
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
+
+MEMBER_EVENTS = {
+    "MemberJoined": log_event("member.joined", "member", "address"),
+    "MemberSuspected": log_event("member.suspected", "member", "address"),
+    "MemberRecovered": log_event("member.recovered", "member", "address"),
+    "MemberFailed": log_event("member.failed", "member", "address"),
+    "MemberLeft": log_event("member.left", "member", "address"),
+    "MemberUpdated": log_event("member.updated", "member", "address"),
+}
 
 SERVER = ("starlette", "httptools", "h2")
 """Packages that an agent needs for its HTTP server, and a `Node` does not."""
@@ -125,7 +135,7 @@ def log_to_stderr(log_format: str = "text") -> None:
 
 def log_crash(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     """Log an error that ends the process, with its traceback in the same line."""
-    log.critical("the agent has ended, because of an error in it", exc_info=(kind, error, trace))
+    log.critical("the agent has ended, because of an error in it", exc_info=(kind, error, trace), extra=log_event("agent.crashed"))
 
 
 def say_last(text: str) -> None:
@@ -149,7 +159,8 @@ async def serve_until_signal(
     async with trio.open_nursery() as nursery:
 
         def leave(why: str, number: signal.Signals) -> None:
-            log.info("%s", why if started.is_set() else f"{why} before the start was complete")
+            text = why if started.is_set() else f"{why} before the start was complete"
+            log.info("%s", text, extra=log_event("agent.signalled"))
             signals.leave(number)
             stop.set()
             if not started.is_set():
@@ -177,11 +188,11 @@ async def serve(
     tokens = None if config.http_tokens is None else TokenFile(config.http_tokens)
     scheme = "http" if certificates is None else "https"
     url = listeners.url(scheme)
-    for sentence in missing(config):
-        log.warning("%s", sentence)
+    for message in missing(config):
+        log.warning("%s", message.text, extra=message.extra)
     exposed = listeners.http is not None and not is_loopback(listeners.http.getsockname()[0])
     if certificates is None and exposed:
-        log.warning("tokens and data pass the network as they are; try: --http-cert")
+        log.warning("tokens and data pass the network as they are; try: --http-cert", extra=log_event("http.unencrypted"))
     stop, left = trio.Event() if stop is None else stop, trio.Event()
     supervisor = Supervisor()
     node, kind_of_handlers = Node(config), Handlers
@@ -226,15 +237,15 @@ async def serve(
                             until=left.wait,
                         )
                     except Exception:
-                        log.exception("HTTP is not answered; trying again in %g s", SERVER_RETRY)
+                        log.exception("HTTP is not answered; trying again in %g s", SERVER_RETRY, extra=log_event("http.failed", "seconds"))
                         with trio.move_on_after(SERVER_RETRY):
                             await left.wait()
 
         if listeners.http is not None and listeners.local is not None:
-            log.info("HTTP is answered at %s too", listeners.local_url)
+            log.info("HTTP is answered at %s too", listeners.local_url, extra=log_event("http.listening", "http"))
         if listeners.health is not None:
             probed = Address(*listeners.health.getsockname()[:2])
-            log.info("probes are answered at http://%s", probed)
+            log.info("probes are answered at http://%s", probed, extra=log_event("http.listening", "http"))
         async with trio.open_nursery() as http:
             http.start_soon(answer)
             if isinstance(config.name, HostName) and config.join:
@@ -243,7 +254,7 @@ async def serve(
                 say_ready(node, url, supervisor)
             try:
                 await stop.wait()
-                log.info("leaving")
+                log.info("leaving", extra=log_event("agent.leaving"))
                 supervisor.stopping()
                 handlers.end()
             finally:
@@ -252,7 +263,7 @@ async def serve(
                     left.set()  # it ends in order: readers of streams can tell a leave from a crash
                     waiting.cancel()
         nursery.cancel_scope.cancel()
-    log.info("left")
+    log.info("left", extra=log_event("agent.left"))
 
 
 async def until_left(work: Callable[..., Awaitable[None]], *args: object) -> None:
@@ -278,7 +289,7 @@ async def say_ready_by_name(node: Node, url: str, supervisor: Supervisor) -> Non
 
 def say_ready(node: Node, url: str, supervisor: Supervisor) -> None:
     """Tell in the log, and whoever supervises it, that the agent runs, and how it is reached."""
-    log.info("ready: name=%s gossip=%s http=%s", node.name, node.address, url)
+    log.info("ready: name=%s gossip=%s http=%s", node.name, node.address, url, extra=log_event("agent.started", "member", "address", "http"))
     supervisor.ready()
 
 
@@ -328,7 +339,7 @@ async def log_readiness(node: Node, supervisor: Supervisor) -> None:
         await inner.news(node, READINESS_SECONDS)
     with suppress(Exception):  # the first request tries again, and logs it
         await trio.to_thread.run_sync(import_server, limiter=IMPORTING)
-    log.info("%s", readiness_text(node))
+    log.info("%s", readiness_text(node), extra=log_event("agent.ready"))
     supervisor.status(readiness_text(node))
 
 
@@ -346,7 +357,8 @@ async def log_events(events: EventReader[MemberEvent], node: Node, supervisor: S
         if node.readiness.ready:
             supervisor.status(readiness_text(node))
         if isinstance(event, Lagged):
-            log.warning("%d membership events were not logged: too many at once", event.missed)
+            log.warning("%d membership events were not logged: too many at once", event.missed, extra=log_event("log.gap", "count"))
         elif not isinstance(event, NameConflict):  # the node logs that itself
             member = event.member
-            log.info(f"{type(event).__name__}: %s at %s", member.name, member.address)
+            kind = type(event).__name__
+            log.info(f"{kind}: %s at %s", member.name, member.address, extra=MEMBER_EVENTS[kind])

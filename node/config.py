@@ -40,6 +40,7 @@ from coterie.node.log_prefix import log
 from coterie.node.network import addresses
 from coterie.node.network.udp import is_loopback, is_number, is_scoped
 from coterie.node.service_definitions import checked as checked_tables
+from coterie.node.log_events import LogMessage, log_event
 
 SECRET_FILE_BYTES_MAX = 65536
 
@@ -686,7 +687,7 @@ def _file_settings(path: Path) -> dict[str, Any]:
         why = str(error) + _odd_character(text, str(error))
         raise ConfigError("config", f"{str(path)!r} is not TOML", why=why) from None
     if not settings:
-        log.warning("%s has no settings", path)
+        log.warning("%s has no settings", path, extra=log_event("settings.empty", "path"))
     for key in settings:
         if key not in SECRET_FILES:
             _check_known(key, repr(str(path)))
@@ -720,11 +721,11 @@ def _beside(config: Path, path: Path) -> Path:
     if path.is_absolute() or not path.exists():
         return beside
     if beside.exists() and not beside.samefile(path):
-        log.warning("secret_file: %s is used, not %s, which is there too", path.absolute(), beside)
+        log.warning("secret_file: %s is used, not %s, which is there too", path.absolute(), beside, extra=log_event("settings.ambiguous", "path", "other"))
     return path
 
 
-def misspelt(environ: Mapping[str, str] = os.environ) -> list[str]:
+def misspelt(environ: Mapping[str, str] = os.environ) -> list[LogMessage]:
     """A sentence for each variable that looks like one of a setting. Others that begin with
     ``COTERIE_`` are of other programs.
     """
@@ -737,10 +738,16 @@ def misspelt(environ: Mapping[str, str] = os.environ) -> list[str]:
             continue
         near = _meant(name, names, ALIKE)
         if f"COTERIE_{near}" in ENVIRONMENT:
-            sentences.append(f"{variable} is no setting; did you mean COTERIE_{near}?")
+            other = f"COTERIE_{near}"
+            text = f"{variable} is no setting; did you mean {other}?"
         elif near:
-            what = f"{variable} is no setting: {near.lower()!r} has no variable"
-            sentences.append(f"{what}; try: coterie agent --help, or --config FILE")
+            other = repr(near.lower())
+            text = f"{variable} is no setting: {other} has no variable"
+            text += "; try: coterie agent --help, or --config FILE"
+        else:
+            continue
+        event = log_event("settings.misspelt", variable=variable, other=other)
+        sentences.append(LogMessage(text, event))
     return sentences
 
 
@@ -806,7 +813,7 @@ def read_secret(path: object, field: str = "secret_file") -> bytes:
         exposed = "secret_file: %s can be read by every user; try: chmod 600"
         if field == "disk_key_file":
             exposed = "disk_key_file: %s can be read by every user; try: chmod 600"
-        log.warning(exposed, path)
+        log.warning(exposed, path, extra=log_event("secret.exposed", "path"))
     return secret
 
 

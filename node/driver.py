@@ -30,6 +30,7 @@ from coterie.node.network.udp import is_loopback
 from coterie.node.node_lock import Door, uninterrupted
 from coterie.node.storage.disk import Disk
 from coterie.node.system import Machine, Socket
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -288,7 +289,7 @@ class Driver:
             self._held_when_ready = self._disk.given
         if self.peer.address != self._announced:
             text = "announced address: %s, where others see this node, in place of %s"
-            log.info(text, self.peer.address, self._announced)
+            log.info(text, self.peer.address, self._announced, extra=log_event("address.changed", "address", "former"))
             self._announced = self.peer.address
         if self.peer.next_wake != self._due:
             # The sleep is moved, not ended: most timers are set anew long before they are due, and
@@ -326,7 +327,7 @@ class Driver:
             if now >= self._silent_until:
                 self._silent_until = now + QUIET_SECONDS
                 text = "this machine no longer has the address %s, so this node reaches no member"
-                log.warning(text, lost)
+                log.warning(text, lost, extra=log_event("address.lost", "address"))
             return
         mine, ipv6 = self.peer.address, ":" in to.host
         if ipv6 != (":" in mine.host):
@@ -337,8 +338,13 @@ class Driver:
             return
         if to not in self._foreign and len(self._foreign) < FOREIGN_MAX:
             self._foreign.add(to)
-            names = [f"{member.name} at " for member in self.peer.members() if member.address == to]
-            log.warning("%s%s cannot be reached from here %s", "".join(names), to, why)
+            names = " at ".join(each.name for each in self.peer.members() if each.address == to)
+            if names:
+                event = log_event("address.unreachable", "member", "address", "reason")
+                log.warning("%s at %s cannot be reached from here %s", names, to, why, extra=event)
+            else:
+                event = log_event("address.unreachable", "address", "reason")
+                log.warning("%s cannot be reached from here %s", to, why, extra=event)
 
 
 def clock() -> int:

@@ -83,6 +83,7 @@ from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watche
 from coterie.node.system import Machine, Socket, machine_of, no_garbage
 from coterie.node.tags import Tags
 from coterie.node.warning_messages import conflict, hint, sentence
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -218,13 +219,13 @@ class Node(NamedValues):
             if not is_loopback(self.config.bind_address.host):
                 self._ports = common_ports(str(self.config.cluster), self.config.join)
         if self.config.disk_key is not None and self.config.data_dir is None:
-            log.warning("without a data directory, there is nothing that the disk key could seal")
+            log.warning("without a data directory, there is nothing that the disk key could seal", extra=log_event("secret.unused"))
         if self.config.data_dir is not None:
             secrets = self.config.disk_secrets
             if not all(map(as_key, secrets)):
                 log.warning(
                     "a disk key is not one that `coterie keygen` printed: passphrases can be tried"
-                    " on a stolen disk"
+                    " on a stolen disk", extra=log_event("secret.weak")
                 )
             with no_garbage():
                 self._disk = self._machine.disk(place_of(self.config.data_dir), secrets)
@@ -245,7 +246,7 @@ class Node(NamedValues):
         )
         self._checks = Checks(peer, self._machine, self._door)
         self._lists, self._picks = Lists(peer, self._machine), Picks(self._machine)
-        log.info("listening: gossip=%s", peer.address)
+        log.info("listening: gossip=%s", peer.address, extra=log_event("agent.listening", "address"))
         if self._group is not None:
             self._group.show(peer, self._has_ended)
         self._serving, self._ending, self._over = trio.Event(), trio.Event(), False
@@ -422,7 +423,7 @@ class Node(NamedValues):
             return cluster_key(secret, cluster)
         log.warning(
             "the secret is not one that `coterie keygen` printed: from one recorded datagram,"
-            " passphrases can be tried"
+            " passphrases can be tried", extra=log_event("secret.weak")
         )
         limiter = trio.CapacityLimiter(1)
         return await trio.to_thread.run_sync(cluster_key, secret, cluster, limiter=limiter)
@@ -691,7 +692,7 @@ class Node(NamedValues):
     async def _tell_silent(self, called: Sequence[gossip.Address]) -> None:
         """Log at which of these addresses no member answers."""
         for address in await self._silent(called, JOIN_SECONDS):
-            log.warning("no member answers at %s; is that the address of one?", address)
+            log.warning("no member answers at %s; is that the address of one?", address, extra=log_event("join.unanswered", "address"))
 
     async def _silent(
         self, called: Sequence[gossip.Address], timeout: float
@@ -1171,13 +1172,14 @@ class Node(NamedValues):
         elif isinstance(effect, Trouble):
             # The processes of an application end at some time, and one of them is the last.
             is_last = effect.kind == "last holder" and self._group is not None and self._is_alone()
-            text = sentence(effect, hint(effect, self.config.cluster, self._ports))
-            log.log(logging.INFO if is_last else logging.WARNING, "%s", text)
+            text, extra = sentence(effect, hint(effect, self.config.cluster, self._ports))
+            log.log(logging.INFO if is_last else logging.WARNING, "%s", text, extra=extra)
         elif isinstance(effect, gossip.QuorumChanged):
             self._notice_all(QuorumReader)
         elif isinstance(effect, gossip.MemberEvent):
             if isinstance(effect, gossip.NameConflict):
-                log.warning("%s", conflict(effect))
+                text, extra = conflict(effect)
+                log.warning("%s", text, extra=extra)
             if self._group is not None:
                 self._group.look()
             for reader in self._readers:

@@ -23,6 +23,7 @@ from coterie.agent.auditing.hash_chain import ChainFile, Link
 from coterie.agent.auditing.inspection import LAST, noted, salts_of
 from coterie.agent.auditing.salts import Salts
 from coterie.node.errors import StartError
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -85,7 +86,7 @@ class Audit:
             what = f"the audit log {str(path)!r} cannot be used"
             raise StartError(what, why=why, remedy="another --audit") from None
         if lacks:
-            log.error("%s lacks its last %d records; see `coterie audit verify`", path, lacks)
+            log.error("%s lacks its last %d records; see `coterie audit verify`", path, lacks, extra=log_event("audit.shortened", "path", "count"))
 
     @property
     def last(self) -> Link:
@@ -156,12 +157,12 @@ class Audit:
             if self.missed and time.monotonic() - self._warned > WARN_SECONDS:
                 self._warned = time.monotonic()
                 why = getattr(error, "strerror", None) or error
-                log.error("changes are missing in the audit log %s: %s", self.path, why)
+                log.error("changes are missing in the audit log %s: %s", self.path, why, extra=log_event("audit.failed", "path", "reason"))
         else:
             self.missed = 0
             if missed:
                 self._warned = -math.inf
-                log.warning("%s is written again, and lacks %d changes", self.path, missed)
+                log.warning("%s is written again, and lacks %d changes", self.path, missed, extra=log_event("audit.resumed", "path", "count"))
 
     def _content(self, change: Change) -> dict[str, Any]:
         """A record without its place in the chain."""

@@ -49,6 +49,7 @@ from coterie.node.errors import NodeError
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node
 from coterie.node.subscriptions import Lagged
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie.consul")
 
@@ -229,7 +230,7 @@ class Application:
         except NodeError as error:  # it leaves
             status, why = 500, str(error)
         except Exception:
-            log.exception("%s %s was not answered", request.method, request.target[:200])
+            log.exception("%s %s was not answered", request.method, request.target[:200], extra=log_event("consul.request_failed", "method", "target"))
             status, why = 500, "an error in the agent, which its log has"
         return _plain(status, why, _headers())
 

@@ -20,7 +20,7 @@ from typing import Any
 
 import trio
 
-from coterie.agent.process.log_events import USERS
+from coterie.node.log_events import USER_FIELDS
 from coterie.agent.process.log_format import RECENT, Past, place
 from coterie.node.config import Config
 from coterie.node.node import Node
@@ -69,7 +69,7 @@ def event(past: Past) -> dict[str, Any]:
         "level": logging.getLevelName(past.level),
         "event": past.event,
     }
-    content |= {name: value for name, value in past.values.items() if name not in USERS}
+    content |= {name: value for name, value in past.values.items() if name not in USER_FIELDS}
     return content | ({"error": past.error, "at": past.places} if past.error else {})
 
 

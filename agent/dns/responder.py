@@ -26,6 +26,7 @@ from dns.rrset import RRset
 
 from coterie.agent.dns.zone import ORIGIN, NoSuchName, OtherZone, Zone, address_of
 from coterie.node.errors import NodeError
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie.dns")
 
@@ -145,7 +146,7 @@ class Responder:
             except NodeError:  # it leaves
                 response.set_rcode(dns.rcode.SERVFAIL)
             except Exception:
-                log.exception("the DNS question %s was not answered", query.question[0])
+                log.exception("the DNS question %s was not answered", query.question[0], extra=log_event("dns.question_failed", "question"))
                 response.set_rcode(dns.rcode.SERVFAIL)
         if response.flags & dns.flags.AA:
             stamps = self._zone.stamps(self._zone.asked)

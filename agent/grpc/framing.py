@@ -25,6 +25,7 @@ from coterie.agent.http.requests.problems import Problem
 from coterie.crdt import CrdtError
 from coterie.crdt.errors import OverLimit
 from coterie.node.errors import DiskError, NodeBusy, NodeClosed, SyncTimeout
+from coterie.node.log_events import log_event
 
 MESSAGE_TEXT_MAX = 1000
 """The most bytes that are told of an error: clients take 8 KiB of trailers."""
@@ -323,5 +324,5 @@ def failure_of(error: Exception) -> Failure:
             text = f"{error}; the changes stay and go on replicating"
             return Failure(Status.DEADLINE_EXCEEDED, text)
         case _:
-            log.error("a gRPC call failed", exc_info=error)
+            log.error("a gRPC call failed", exc_info=error, extra=log_event("grpc.failed"))
             return Failure(Status.INTERNAL, f"{type(error).__name__} in the agent, see its log")

@@ -13,7 +13,7 @@ from traceback import walk_tb
 from types import FrameType
 from typing import Any, NamedTuple
 
-from coterie.agent.process.log_events import OTHER, event_of
+from coterie.node.log_events import OTHER, event_of
 
 EVENTS_KEPT = 200
 """The latest events that an agent keeps, for `coterie doctor` and `debug`."""

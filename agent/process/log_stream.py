@@ -14,6 +14,7 @@ import select
 import threading
 
 from coterie.agent.process.log_format import JsonFormat, TextFormat
+from coterie.node.log_events import log_event
 
 MISSING = "%d log lines are missing here: nobody read them"
 
@@ -85,6 +86,7 @@ class LogStream(io.TextIOBase):
         """Write how many lines are missing here; False when that cannot be written either."""
         if self._missing:
             values = {"levelname": "WARNING", "msg": MISSING, "args": (self._missing,)}
+            values |= log_event("log.gap", "count")
             if not self._write(self._form.format(logging.makeLogRecord(values)) + "\n"):
                 return False
             self._missing = 0

@@ -11,6 +11,7 @@ from coterie.node import internal_api as inner
 from coterie.node.config import Config
 from coterie.node.errors import ConfigError
 from coterie.node.node import Node
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -50,7 +51,7 @@ class Reloading:
         wrong with them, none is applied.
         """
         if self._running is None:
-            log.warning("the settings are not read again while the agent starts")
+            log.warning("the settings are not read again while the agent starts", extra=log_event("settings.refused"))
             return
         try:
             new = self._read()
@@ -58,13 +59,13 @@ class Reloading:
             changed = [n for n in names if getattr(new, n) != getattr(self._config, n)]
             self._apply(new, {name for name in changed if name in LIVE})
         except ConfigError as error:
-            log.warning("the settings stay as they were: %s", error)
+            log.warning("the settings stay as they were: %s", error, extra=log_event("settings.refused", "mistake"))
             return
         known = {*LIVE, "secret"} if self._has_next_secret(new, changed) else LIVE
         live = [name for name in changed if name in known]
-        log.info("settings were read again; changed: %s", ", ".join(live) or "nothing")
+        log.info("settings were read again; changed: %s", ", ".join(live) or "nothing", extra=log_event("settings.read", "changed"))
         if waiting := [name for name in changed if name not in known]:
-            log.warning("a restart is needed for new settings: %s", ", ".join(waiting))
+            log.warning("a restart is needed for new settings: %s", ", ".join(waiting), extra=log_event("settings.waiting", "changed"))
 
     def _has_next_secret(self, new: Config, changed: list[str]) -> bool:
         """Whether only the secret for the next start has changed, which `coterie keys list` shows.
@@ -75,7 +76,7 @@ class Reloading:
         if "secret" not in changed or "cluster" in changed or not has_one:
             return False
         if trouble := inner.change_next_secret(self._running[0], new.secret_bytes):
-            log.warning("the secret in the settings has changed: %s", trouble)
+            log.warning("the secret in the settings has changed: %s", trouble, extra=log_event("secret.set", "reason"))
         self._config = replace(self._config, secret=new.secret)
         return True
 
@@ -87,5 +88,5 @@ class Reloading:
         inner.change_settings(node, settings)
         self._config = replace(self._config, **settings)
         handlers.follow_settings()
-        for sentence in missing(new):
-            log.warning("%s", sentence)
+        for message in missing(new):
+            log.warning("%s", message.text, extra=message.extra)

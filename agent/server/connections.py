@@ -25,6 +25,7 @@ from coterie.agent.access.certificates import (
 from coterie.agent.server.http1 import Http1
 from coterie.agent.server.http2 import Http2
 from coterie.agent.server.sockets import Stream
+from coterie.node.log_events import log_event
 
 IDLE_SECONDS = 620.0
 """Seconds after which a connection without a request is closed. Its client has to be the first to
@@ -95,10 +96,12 @@ class Server:
                     continue
                 if trio.current_time() - self._warned > WARN_SECONDS:
                     self._warned = trio.current_time()
-                    full = "HTTP clients have to wait: %s"
                     if self._is_consul:
-                        full = "Consul's clients have to wait: %s"
-                    log.warning(full, shortage)
+                        event = log_event("consul.full", "reason")
+                        log.warning("Consul's clients have to wait: %s", shortage, extra=event)
+                    else:
+                        event = log_event("http.full", "reason")
+                        log.warning("HTTP clients have to wait: %s", shortage, extra=event)
                 await trio.sleep(SHORTAGE_SECONDS)
 
     def end(self) -> None:
@@ -140,7 +143,7 @@ class Server:
                     for_ever = partial(self._idles, scope, math.inf)  # see `Http2`
                     await Http2(app, stream, read, for_ever, works).run()
         except Exception:
-            log.exception("an error in the agent has closed a connection")
+            log.exception("an error in the agent has closed a connection", extra=log_event("http.connection_failed"))
         finally:
             self._works(scope)
             await close(stream)

@@ -29,6 +29,7 @@ from starlette.types import ASGIApp, Message
 from coterie.agent.http.requests.bodies import GONE, WHOLE
 from coterie.agent.server.http1 import RECEIVED_MAX, date, scope_of
 from coterie.agent.server.sockets import Stream, ends_of, read, write_last
+from coterie.node.log_events import log_event
 
 REQUESTS_MAX = 1000
 """Requests at a time on one connection. A gRPC client has one for all its watches, and further
@@ -212,7 +213,7 @@ class Http2:
             scope[WHOLE], scope[GONE] = request.is_whole, request.when_gone
             await self._app(scope, request.receive, request.send)
         except Exception:
-            log.exception("an error in the agent has ended a request")
+            log.exception("an error in the agent has ended a request", extra=log_event("http.request_failed"))
         finally:
             request.close()
             self.say()

@@ -139,7 +139,7 @@ def warnings(config: Config) -> list[str]:
         Certificates(config.http_cert, config.http_key, config.http_client_ca)
     if config.http_tokens is not None:
         TokenFile(config.http_tokens)
-    found = misspelt() + missing(config)
+    found = [message.text for message in misspelt() + missing(config)]
     for address in config.join:
         if address.startswith(FILE):
             try:

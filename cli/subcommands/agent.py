@@ -126,8 +126,8 @@ def run_agent(args: argparse.Namespace) -> int:
     read = partial(_loaded, args.config, _given(args))
     config = read()
     log_to_stderr(config.log_format)
-    for sentence in misspelt():
-        logging.getLogger("coterie").warning("%s", sentence)
+    for message in misspelt():
+        logging.getLogger("coterie").warning("%s", message.text, extra=message.extra)
     run(config, read)
     return 0
 

@@ -156,7 +156,7 @@ def _without_users(findings: Sequence[dict[str, str]]) -> list[dict[str, str]]:
     """The findings without what users wrote. Those of the log are left out: the archive has its
     events.
     """
-    from coterie.agent.process.log_events import OTHER
+    from coterie.node.log_events import OTHER
 
     kept = []
     for finding in findings:

@@ -16,6 +16,7 @@ from coterie.cli.subcommands.common import (
     show,
     show_table,
 )
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -51,7 +52,7 @@ def new_secret(path: str) -> str:
     except UnicodeDecodeError:
         raise UsageError(f"{path!r} is not text", remedy="coterie keygen > FILE") from None
     if as_key(secret) is None:
-        log.warning("the new secret is not one that `coterie keygen` printed")
+        log.warning("the new secret is not one that `coterie keygen` printed", extra=log_event("secret.weak"))
     return text
 
 

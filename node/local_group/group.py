@@ -26,6 +26,7 @@ from coterie.node.local_group.well_known_port import CommonPort
 from coterie.node.network.addresses import text_of
 from coterie.node.network.seeds import Found
 from coterie.node.node_lock import uninterrupted
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -156,7 +157,7 @@ class Group:
                 found = self._places.others()
         except StartError as error:
             if not self._troubled:
-                log.warning("new processes may not find this one: %s", error)
+                log.warning("new processes may not find this one: %s", error, extra=log_event("group.hidden", "reason"))
             self._troubled = True
             return
         self._written, self._troubled = peer.address, False

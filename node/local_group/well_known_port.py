@@ -26,6 +26,7 @@ from coterie.node.local_group.slots import Places, network
 from coterie.node.network.addresses import GOSSIP_PORT, split_join
 from coterie.node.network.udp import bind, is_everywhere, is_local, is_loopback, lent
 from coterie.node.node_lock import in_forks
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -88,7 +89,7 @@ class CommonPort:
             await trio.sleep_forever()
         with await self._bind() as sock:
             _sockets.add(sock)
-            log.info("listening for other machines: gossip=%s", Address(*sock.getsockname()[:2]))
+            log.info("listening for other machines: gossip=%s", Address(*sock.getsockname()[:2]), extra=log_event("agent.listening", "address"))
             self.is_open = True
             self._opened(self._port)
             while True:
@@ -141,13 +142,13 @@ class CommonPort:
                 "%s (%s): agents and earlier releases find this application here only if their"
                 " `join` names port %d"
             )
-            log.info(text, trouble.what, trouble.why, self._ports.own)
+            log.info(text, trouble.what, trouble.why, self._ports.own, extra=log_event("port.shared", "what", "reason", "port"))
         else:
             text = (
                 "other machines may not find this one: %s (%s); try: the same free port for all"
                 " addresses in `join`, on all machines"
             )
-            log.warning(text, trouble.what, trouble.why)
+            log.warning(text, trouble.what, trouble.why, extra=log_event("port.taken", "what", "reason"))
 
 
 def _is_ours(places: Places, name: str) -> bool:

@@ -25,6 +25,7 @@ from coterie.node.errors import ConfigError
 from coterie.node.network.addresses import FILE, SRV, checked_join, split_join
 from coterie.node.network.join_files import JoinFile, Place, look_up_all
 from coterie.node.network.udp import is_number, is_scoped, normal, plain
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -130,7 +131,7 @@ class Seeds:
                 self.unheard.discard(place)
             trouble, former = troubles.get(place, ""), self._failing.get(place, "")
             if trouble and (not former or (place[0].startswith(FILE) and trouble != former)):
-                log.warning("%s cannot be resolved and is tried again: %s", place[0], trouble)
+                log.warning("%s cannot be resolved and is tried again: %s", place[0], trouble, extra=log_event("join.unresolved", "host", "reason"))
             if place in self._failing:
                 self._failing[place] = trouble
 

@@ -17,6 +17,7 @@ import trio
 
 from coterie.crdt import CausalContext, Store
 from coterie.node.storage.disk import Disk
+from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -73,10 +74,10 @@ async def _until_log_is_truncated(store: Store) -> None:
 async def _leave_nothing(disk: Disk) -> bool:
     """Return True when the files have nothing of what was removed before."""
     if failure := await disk.rewrite():
-        log.warning(KEPT, failure)
+        log.warning(KEPT, failure, extra=log_event("data.not_erased", "reason"))
         return False
     if not await disk.scrub():
-        log.warning(KEPT, READ)
+        log.warning(KEPT, READ, extra=log_event("data.not_erased", "reason"))
         while not await disk.scrub():  # noqa: ASYNC110  # a program that ends is no event here
             await trio.sleep(LOOK_AGAIN)
     return True

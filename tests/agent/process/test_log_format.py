@@ -7,11 +7,13 @@ import subprocess
 import sys
 
 from coterie.agent.process.log_format import EVENTS_KEPT, JsonFormat, RecentEvents, TextFormat
+from coterie.node.log_events import log_event
 
 
-def record(template, *values, level=logging.INFO, error=None):
+def record(template, *values, level=logging.INFO, error=None, event="other"):
     info = error and (type(error), error, error.__traceback__)
-    return logging.LogRecord("coterie", level, "", 0, template, values, info)
+    extra = log_event(*event.split())
+    return logging.root.makeRecord("coterie", level, "", 0, template, values, info, extra=extra)
 
 
 def failure():
@@ -22,7 +24,7 @@ def failure():
 
 
 def test_an_event_is_an_object_with_its_name_and_values():
-    form, event = JsonFormat(), record("MemberFailed: %s at %s", 'a "b"\n\u2028é', "[::1]:7847")
+    form, event = JsonFormat(), record("MemberFailed: %s at %s", 'a "b"\n\u2028é', "[::1]:7847", event="member.failed member address")
     line = form.format(event)
     content = json.loads(line)
     assert "\n" not in line
@@ -38,7 +40,7 @@ def test_an_event_is_an_object_with_its_name_and_values():
 
 def test_numbers_stay_numbers_and_a_traceback_is_in_the_same_line():
     form = JsonFormat()
-    content = json.loads(form.format(record("HTTP is not answered; trying again in %g s", 10.0)))
+    content = json.loads(form.format(record("HTTP is not answered; trying again in %g s", 10.0, event="http.failed seconds")))
     assert content["seconds"] == 10.0
     event = record("an error in the agent has closed a connection", error=failure())
     line = form.format(event)
@@ -55,8 +57,8 @@ def test_text_is_as_it_was():
 def test_the_latest_events_are_kept():
     recent = RecentEvents()
     for number in range(EVENTS_KEPT + 1):
-        recent.handle(record("%d events about %r were dropped", number, "t"))
-    recent.handle(record("HTTP clients have to wait: %s", "no room", level=logging.WARNING))
+        recent.handle(record("%d events about %r were dropped", number, "t", event="broadcast.dropped count topic"))
+    recent.handle(record("HTTP clients have to wait: %s", "no room", level=logging.WARNING, event="http.full reason"))
     kept = recent.since(0)
     assert len(kept) == EVENTS_KEPT
     assert kept[0].values == {"count": 2, "topic": "t"}
