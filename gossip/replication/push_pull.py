@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection
 from hashlib import blake2b
 
 from coterie.crdt import CausalContext, CrdtError, Store
-from coterie.crdt.batch import Missing
+from coterie.crdt.batch import Missing, needed
 from coterie.crdt.context import Span
 from coterie.crdt.fragment import Fragment
 from coterie.gossip.member import Claim
@@ -316,6 +316,10 @@ class Replication:
         behind = self._store.is_behind(theirs)
         missing = Missing({}, more=False) if behind else self._store.missing(theirs)
         fragments, all_sent = self._fragments(missing.keys, max(1, min(WINDOW_MAX, pull.window)))
+        is_split = missing.more or not all_sent or len(fragments) > 1
+        if is_split and not theirs.covers(needed(self._store.batches.unclear())):
+            # The receiver would reject each fragment for lack of the batches in the others.
+            fragments, behind = self._fragments({}, 1)[0], True
         if not pull.session and len(fragments[0]) > self._room:
             fragments, all_sent = [self._store.summary()], False
         rest = 3 if behind else 2 if missing.more or not all_sent else 1

@@ -14,6 +14,7 @@ from coterie.agent.diagnosis import doctor as checkup
 from coterie.agent.diagnosis import findings
 from coterie.agent.diagnosis.doctor import examine
 from coterie.agent.process.log_format import Past, RecentEvents
+from coterie.node.log_events import log_event
 from coterie.gossip import Address
 from coterie.gossip.effects import QuorumView
 from coterie.node import Node
@@ -194,6 +195,7 @@ async def test_a_majority_that_is_back_is_no_finding(monkeypatch):
 
 async def test_a_trouble_of_the_log_has_its_age():
     record = logging.makeLogRecord({"msg": "%s has no settings", "args": ("a.toml",)})
+    vars(record).update(log_event("settings.empty", "path"))
     record.levelno, record.created = logging.WARNING, record.created - 180
     checkup.RECENT.emit(record)
     async with Node(config("one")) as one:
