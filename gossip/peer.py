@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from coterie.crdt import CausalContext, HybridClock, NamedValues, Replicated, Store
 from coterie.crdt.store import INTERNAL
@@ -49,6 +49,12 @@ from .encryption.keyring_sync import Keys
 from .encryption.secure_channel import Channel
 from .encryption.sessions import Pair
 from .hooks import Listener, Machine, Work
+from .effects import QueryId
+from .encryption.key_rotation import KeyRotation
+from .identity_changes import IdentityChanges
+from .inbox import Inbox
+from .replication.rights_recovery import RightsRecovery
+from .wire.query_filter import Where
 from .identity import Identity, member_id
 from .internal_maps import InternalMaps
 from .leave import Leave
@@ -119,27 +125,11 @@ from .wire.version_1 import VERSION_1, Version1, is_notice
 
 T = TypeVar("T", bound=Replicated)
 
-PAIRED_FORMS = PAIR, INTRODUCTION
-"""The first byte of datagrams that are for this member alone."""
-
-RENEW_AFTER = 6 * 3600 * SECOND
-"""How long a member talks under one key. Who takes its machine reads what was sealed with its last
-two, and nothing before."""
-
-RENEW_ONCE_IN = 10 * SECOND
-"""The least time between two renewals."""
-
-NAME_HOLDS = SECOND
-"""The time after which users are told of a new name: so that they hear of the last."""
-
 HANDOVER_MIN = 3 * SECOND // 2
 """The least time for which a member that leaves hands its shards over."""
 
-FORMER_MAX = 64
-"""The most former names of this member under which others are told of the present one."""
 
-
-class Peer(NamedValues, Messaging):
+class Peer(NamedValues):
     """One member. See the package's docstring for how to drive it."""
 
     def __init__(
@@ -203,12 +193,75 @@ class Peer(NamedValues, Messaging):
             )
         self.phase = "new"
         self.on_write: Callable[[], None] | None = None
-        self._timing = timing = timing or Timing.lan()
-        self._timers = timers = Timers()
-        self._received_datagrams = self._received_bytes = 0
+        self._timing = timing or Timing.lan()
+        self._timers = Timers()
         self._drops: Counter[str] = Counter()
         """Datagrams and messages that were ignored, by reason."""
         self._persistence = Persistence(recovered)
+        self._unsaved: list[Callable[[int], None]] = []
+        """What is to be done when all records until now are on the disk."""
+        self._saving: deque[list[Callable[[int], None]]] = deque()
+
+        # Each component receives the earlier components that it calls. It reaches later ones
+        # through the hooks in `_Exchange`.
+        me, identity = self._create_identity(
+            name=name,
+            address=address,
+            second_address=second_address,
+            tags=tags,
+            secret=secret,
+            key_seed=key_seed,
+            wall=wall,
+            entropy=entropy,
+            spare_names=spare_names,
+        )
+        self._init_store(me, wall, uptime)
+        self._init_context(me, identity, random, spare_names=spare_names)
+        self._version_1: Version1 | None = None
+        if former_secret is not None:
+            self._version_1 = Version1(name, me.epoch, former_secret, entropy)
+        self._init_membership(expected, common_ports, address_from, one_family=one_family)
+        self._init_replication()
+        self._init_coordination(expected, uptime)
+        self._init_sharding()
+        self._init_failure_detection()
+        self._init_join_and_leave(spare_names=spare_names)
+        self._spare_names = SpareNames(self._shared, name, self._reconnect) if spare_names else None
+        self._copies = Copies(self._shared, self._reconnect, self._on_clone_detected)
+        self._init_inbox()
+        self._init_recovery(name, machine, entropy, shares_directory=shares_directory)
+        self._steps: tuple[tuple[Machine, Callable[[int], None]], ...] = (
+            ("presence", self.presences.settle),
+            ("elections", self.elections.settle),
+            ("counts", self.counts.settle),
+            ("services", self.services.settle),
+            ("news", self._dissemination.schedule),
+            ("tags", self._tags.fetch),
+            ("absences", self._absences.settle),
+            ("lanes", self._lanes.settle),
+            ("rights", self._rights.settle),
+            ("admission", self._admissions.settle),
+            ("quorum", self._quorum.look),
+            ("shards", self.shards.settle),
+        )
+        """What machines do at the end of a call, if they are in `_work`, in this order."""
+
+    # Construction.
+
+    def _create_identity(
+        self,
+        *,
+        name: str,
+        address: Address,
+        second_address: Address | None,
+        tags: Mapping[str, str] | None,
+        secret: bytes,
+        key_seed: bytes | None,
+        wall: Callable[[], int],
+        entropy: Callable[[int], bytes],
+        spare_names: bool,
+    ) -> tuple[Claim, Identity]:
+        """Load or generate this member's keys, and return its first claim and its signing key."""
         identity = Identity(self._persistence.identity(entropy, key_seed))
         former = self._persistence.former_name() if spare_names else ""
         epoch = self._persistence.next_epoch(wall(), entropy)
@@ -223,15 +276,17 @@ class Peer(NamedValues, Messaging):
             epoch=epoch,
             incarnation=0,
             tags=encoded(tags or {}),
-            more=(replica := entropy(REPLICA_BYTES))
-            + (DURABLE if recovered is not None else b"")
+            more=entropy(REPLICA_BYTES)
+            + (DURABLE if self._persistence.durable else b"")
             + (b"" if second_address is None else at_also(second_address))
             + in_pairs(self._channel.pairs.public),
         )
-        self.store = store = Store(replica_name(replica), HybridClock(wall))
+        return me, identity
+
+    def _init_store(self, me: Claim, wall: Callable[[], int], uptime: Callable[[], int] | None) -> None:
+        self.store = store = Store(replica_name(me.more), HybridClock(wall))
         store.on_write = self._written
         store.door = None  # whoever drives this peer lets in one step at a time
-        self._shares_directory = shares_directory
         self._persistence.begin_replica(store.replica, me.name)
         self._persistence.load_into(store)
         self._clock = store.clock.common = CommonClock(
@@ -240,10 +295,12 @@ class Peer(NamedValues, Messaging):
             lambda: store.context.last(store.replica) + 1,
             self._count_expected,
         )
-        self._endings = Endings(timers, store, self._clock)
+        self._endings = Endings(self._timers, store, self._clock)
 
+    def _init_context(self, me: Claim, identity: Identity, random: Random, *, spare_names: bool) -> None:
+        """Create the member table, the outbox and the other dependencies of all components."""
+        timing, timers = self._timing, self._timers
         streams = RandomStreams(random)
-        self._random = streams.stream("keys")
         self._work: Work = set()
         listener = _Exchange(self)
         self._membership = Membership(
@@ -260,12 +317,11 @@ class Peer(NamedValues, Messaging):
         recalled += self._persistence.known_claims()
         self._membership.recalled = {claim.name: claim for claim in recalled}
         self._membership.recalled.pop(me.name, None)
-        self._keep_key_until = 0
         first = streams.stream("chunks").getrandbits(32)
         self._outbox = Outbox(self._channel, self._membership, timing, timers, first)
         self._chunks = self._outbox.chunks
         self._troubles = Troubles(self._outbox)
-        self._shared = shared = Shared(
+        self._shared = Shared(
             self._membership,
             timing,
             timers,
@@ -275,20 +331,23 @@ class Peer(NamedValues, Messaging):
             listener,
             self._work,
         )
-        self._number = number_of(me.name)
-        self._former_numbers: deque[int] = deque(maxlen=FORMER_MAX)
-        """Those of the names that this boot had before."""
-        self._unopened = Unopened()
-        self._unreadable = RateLimiter()
-        self._version_1: Version1 | None = None
-        if former_secret is not None:
-            self._version_1 = Version1(name, me.epoch, former_secret, entropy)
 
+    def _init_membership(
+        self,
+        expected: Expected,
+        common_ports: CommonPorts | None,
+        address_from: AddressFrom,
+        *,
+        one_family: bool,
+    ) -> None:
+        shared = self._shared
         self.keys = Keys(shared, self._channel, self._persistence.keep_keyring)
+        self._key_rotation = KeyRotation(shared, self._channel)
         self._reconnect = Reconnect(shared, self._version_1, common_ports)
         self._anti_entropy = AntiEntropy(shared)
         self._dissemination = Dissemination(shared)
-        self._make_messaging(shared)
+        self._messaging = Messaging(shared)
+        self._broadcasts, self._calls = self._messaging.broadcasts, self._messaging.calls
         self._roaming = Roaming(shared, self._reconnect, address_from, one_family=one_family)
         self._tags = TagSync(shared)
         self._coordinates = CoordinateClient(self._membership)
@@ -299,6 +358,9 @@ class Peer(NamedValues, Messaging):
             remembered=self._persistence.known_names(),
             gone=self._persistence.forget,
         )
+
+    def _init_replication(self) -> None:
+        shared, store = self._shared, self.store
         self._maps = maps = InternalMaps(store)
         self._absences = Absences(shared, maps, self._clock, self._persistence)
         self._replication = Replication(
@@ -318,6 +380,8 @@ class Peer(NamedValues, Messaging):
         self._rights = Rights(shared, store, maps)
         store.replica_of = self._rights.replica_of
 
+    def _init_coordination(self, expected: Expected, uptime: Callable[[], int] | None) -> None:
+        shared, store, maps = self._shared, self.store, self._maps
         self.ownership = Ownership(self._membership)
         self.presences = Presences(shared, store, maps)
         self.elections = Elections(
@@ -335,6 +399,8 @@ class Peer(NamedValues, Messaging):
         self.shares = Shares(shared, store, self.quotas)
         self.services = Services(shared, store, maps, keep=self._persistence.keep_failure)
 
+    def _init_sharding(self) -> None:
+        shared, store, maps = self._shared, self.store, self._maps
         placement = Placement(shared, maps, lambda: self._quorum.view.missing)
         self.shards = Shards(
             shared,
@@ -347,10 +413,9 @@ class Peer(NamedValues, Messaging):
         )
         self.shards.load(self._persistence.take_shards())
         self.sharded = Requests(shared, self.shards, self._calls, store, self._when_saved)
-        self._unsaved: list[Callable[[int], None]] = []
-        """What is to be done when all records until now are on the disk."""
-        self._saving: deque[list[Callable[[int], None]]] = deque()
 
+    def _init_failure_detection(self) -> None:
+        shared = self._shared
         self._refusals = Refusals(self._drops)
         self._prober = Prober(
             shared,
@@ -360,6 +425,9 @@ class Peer(NamedValues, Messaging):
             repeat=self._roaming.repeat,
             ask=self._ask_for_clock,
         )
+
+    def _init_join_and_leave(self, *, spare_names: bool) -> None:
+        shared, store = self._shared, self.store
         self._admissions = Admissions(
             shared,
             store=store,
@@ -378,9 +446,9 @@ class Peer(NamedValues, Messaging):
             succession=self._succession,
             pass_on=self._pass_on,
         )
-        self._spare_names = SpareNames(shared, name, self._reconnect) if spare_names else None
-        begin_anew = partial(self._begin_anew, name, machine if is_name(machine) else name, entropy)
-        self._copies = Copies(shared, self._reconnect, begin_anew)
+
+    def _init_inbox(self) -> None:
+        shared = self._shared
         self._dispatcher = Dispatcher(
             shared,
             replication=self._replication,
@@ -396,27 +464,54 @@ class Peer(NamedValues, Messaging):
             shares=self.shares,
             spare_names=self._spare_names,
             copies=self._copies,
-            users=self._on_user_message,
+            users=self._messaging.on_message,
             latest=self._broadcasts.riding,
             drops=self._drops,
             clock=self._clock,
             keys=self.keys,
         )
-        self._steps: tuple[tuple[Machine, Callable[[int], None]], ...] = (
-            ("presence", self.presences.settle),
-            ("elections", self.elections.settle),
-            ("counts", self.counts.settle),
-            ("services", self.services.settle),
-            ("news", self._dissemination.schedule),
-            ("tags", self._tags.fetch),
-            ("absences", self._absences.settle),
-            ("lanes", self._lanes.settle),
-            ("rights", self._rights.settle),
-            ("admission", self._admissions.settle),
-            ("quorum", self._quorum.look),
-            ("shards", self.shards.settle),
+        self._inbox = Inbox(
+            shared,
+            channel=self._channel,
+            keys=self.keys,
+            dispatcher=self._dispatcher,
+            reconnect=self._reconnect,
+            roaming=self._roaming,
+            admissions=self._admissions,
+            version_1=self._version_1,
+            drops=self._drops,
         )
-        """What machines do at the end of a call, if they are in `_work`, in this order."""
+
+    def _init_recovery(
+        self, name: str, machine: str, entropy: Callable[[int], bytes], *, shares_directory: bool
+    ) -> None:
+        self._rights_recovery = RightsRecovery(
+            self._shared,
+            persistence=self._persistence,
+            rights=self._rights,
+            stability=self._replication.stability,
+            quorum=self._quorum,
+            copies=self._copies,
+            shares_directory=shares_directory,
+        )
+        self._identity_changes = IdentityChanges(
+            self._shared,
+            name=name,
+            hostname=machine if is_name(machine) else name,
+            entropy=entropy,
+            is_ready=lambda: self.readiness.ready,
+            persistence=self._persistence,
+            inbox=self._inbox,
+            reconnect=self._reconnect,
+            quorum=self._quorum,
+            admissions=self._admissions,
+            broadcasts=self._broadcasts,
+            rights=self._rights,
+            services=self.services,
+        )
+
+    def _on_clone_detected(self, original: Claim, now: int) -> None:
+        self._identity_changes.reset_identity(original, now)
 
     def invalidations(self, group: str, changed: Callable[[bytes | None], None]) -> Invalidations:
         """What is out of date in the caches of a group; `changed` is told of what may be."""
@@ -446,7 +541,7 @@ class Peer(NamedValues, Messaging):
             until = now + self._timing.reap_after
             self._timers.set("recalled", until, lambda _: self._forget_recalled())
         self.services.start(now, self._persistence.failures())
-        self._timers.set("renew key", now + self._key_lives(), self._renew_key)
+        self._key_rotation.start(now)
         if self.keys.are_outdated:
             self._troubles.tell("outdated", now)
         if self._channel.ring.closed:
@@ -504,118 +599,8 @@ class Peer(NamedValues, Messaging):
         """
         if self.phase in ("new", "left"):
             return
-        self._received_datagrams += 1
-        self._received_bytes += len(datagram)
-        try:
-            opened: Opened | None
-            if datagram[:1] in PAIRED_FORMS:
-                opened, key = self._open(datagram)
-            else:
-                opened, key = self._open_call(datagram, source, now), b""
-            if opened is not None:
-                back = new_recipient((source, opened.sender, key))
-                if key:
-                    opened = self.keys.hear(opened, back, now)
-                self._dispatcher.take(opened, back, now)
-                self._roaming.heard(back.name, source, now, aside=aside)
-        except Dropped as dropped:
-            reason = dropped.reason
-            unopened = reason in UNOPENED
-            if not unopened or not self._on_unopened(datagram, reason, source, now, elsewhere):
-                self._drops[reason] += 1
-                if unopened and not elsewhere:
-                    self._unopened.count(source, now)
+        self._inbox.receive(datagram, source, now, aside, elsewhere)
         self._settle(now)
-
-    def _open(self, datagram: bytes) -> tuple[Opened, bytes]:
-        """What the other member of a pair says, and its public key; `Dropped` if no record has that
-        of whoever it says it is.
-        """
-        plain, pair, number = self._channel.pairs.open(datagram, self._channel.call_keys)
-        opened = decode_datagram(plain)
-        if pair.speaker != opened[:2]:
-            if not self._is_introduced(opened, pair):
-                raise Dropped("not introduced")
-            pair.speaker = opened[:2]
-        self._channel.pairs.take(pair, number)
-        return opened, pair.other
-
-    def _is_introduced(self, opened: Opened, pair: Pair) -> bool:
-        """Whether a record of the sender has the key of this pair, and the keyring lets it in."""
-        known = self._membership.get(opened.sender)
-        shown = introductions(opened)
-        return any(
-            public_key(claim.more) == pair.other
-            and (not pair.call_key or self._channel.lets_in(pair.call_key, claim.key))
-            for claim in (*shown, known)
-            if claim is not None and claim.epoch == opened.epoch
-        )
-
-    def _open_call(self, datagram: bytes, source: Address, now: int) -> Opened | None:
-        """Answer a call. Members of release 0.2.0 seal all that they say like one; only that is
-        returned.
-        """
-        plain, call_key = self._channel.open_call(datagram)
-        opened = decode_datagram(plain)
-        if opened.recipient not in (self._number, 0):
-            if opened.recipient in self._former_numbers:
-                self._dispatcher.call_back(Recipient(source, opened.sender), now)
-            raise Dropped("not for us")
-        for message in opened.messages:
-            if isinstance(message, Join) and public_key(message.claim.more):
-                if not self._channel.lets_in(call_key, message.claim.key):
-                    raise Dropped("unopened")
-                if message.claim.more != self._membership.me.more:  # else we called ourselves
-                    self._outbox.answer(message, source, call_key)
-                return None
-        known = self._membership.get(opened.sender)
-        if not self._channel.speaks_2:
-            raise Dropped("version")
-        is_later = known is None or known.epoch < opened.epoch or known.name == self.name
-        if known is not None and not is_later and public_key(known.more):
-            raise Dropped("unpaired")  # it has not heard yet that we know pairs
-        return opened
-
-    def _on_unopened(
-        self, datagram: bytes, reason: str, source: Address, now: int, elsewhere: bool
-    ) -> bool:
-        """Handle a datagram that is not sealed for us. True when it is a notice, of another member;
-        one that is sealed with another secret or in another version is answered with a notice.
-        """
-        notice = decode_notice(datagram)
-        own_oldest = OLDEST if self._channel.speaks_2 else PROTOCOL
-        if notice is not None:
-            nonce, oldest, newest = notice
-            called = self._reconnect.called(nonce, source)
-            if called is None:
-                self._drops["notice unknown"] += 1  # it came twice, or is made up
-                return True
-            same = oldest <= PROTOCOL and newest >= own_oldest
-            if self._reconnect.is_elsewhere(called):
-                if self._reconnect.is_silent(called, now):
-                    self._troubles.tell("elsewhere" if same else "version", now, called)
-                return True
-            if not self._reconnect.is_remembered(called):
-                self._admissions.on_notice(source, now)
-            self._troubles.tell("unread" if same else "version", now, source)
-            return True
-        version, size = datagram[:1], len(datagram)
-        if version not in VERSIONS or not OVERHEAD < size <= MAX_DATAGRAM:
-            return False  # other bytes than those of members get no answer
-        if version == VERSION_1 and is_notice(datagram):
-            return True
-        if self._unreadable.allow(source.host, now):
-            answer = encode_notice(datagram, own_oldest, PROTOCOL)
-            self._outbox.effects.append(transmit((answer, source)))
-            if version != CALL or not elsewhere:
-                same = version == CALL and reason != "version"
-                self._troubles.tell("unreadable" if same else "version", now, source)
-            if version == VERSION_1 and self._version_1 is not None:
-                if not self._reconnect.is_remembered(source):
-                    self._admissions.on_notice(source, now)
-                goodbye = self._version_1.leave(self.address)
-                self._outbox.effects.append(transmit((goodbye, source)))
-        return False
 
     def refused(self, quoted: bytes, now: int) -> None:
         """A host answered that no process takes this datagram of ours; `quoted` may be cut off."""
@@ -673,26 +658,6 @@ class Peer(NamedValues, Messaging):
         self._channel.change_secret(secret)
         self.keys.secret = secret
         self._persistence.keep_keyring(self._channel.saved())
-
-    def _renewed(self, now: int) -> bytes:
-        """What our claim ends with under another key. That is made now and then, and when this
-        member was declared failed: it may go on from a snapshot, and say something else under the
-        same numbers.
-        """
-        more = self._membership.me.more
-        if now < self._keep_key_until:
-            return more  # only the latest two keys open datagrams
-        self._keep_key_until = now + RENEW_ONCE_IN
-        self._timers.set("renew key", now + self._key_lives(), self._renew_key)
-        former = len(in_pairs(self._channel.pairs.public))
-        return more[:-former] + in_pairs(self._channel.pairs.renew())
-
-    def _key_lives(self) -> int:
-        """How long our key is used: members that start together do not renew theirs together."""
-        return RENEW_AFTER - self._random.randrange(RENEW_AFTER // 6)
-
-    def _renew_key(self, now: int) -> None:
-        self._membership.rekey(self._renewed(now))
 
     def leave(self, now: int, *, handover: int = 0) -> None:
         """Announce that this member leaves. The phase is "left" once enough others have answered,
@@ -772,7 +737,7 @@ class Peer(NamedValues, Messaging):
     @property
     def takes_rights(self) -> bool:
         """Whether rights of bounded counters that earlier boots had are still to be taken."""
-        return "former rights" in self._timers or self._rights.is_busy
+        return self._rights_recovery.is_pending
 
     def drop(self, name: str) -> None:
         """Remove everything under a name, and the time at which it ends; `KeyError` when there is
@@ -1009,8 +974,8 @@ class Peer(NamedValues, Messaging):
         return Statistics(
             datagrams_sent=self._outbox.datagrams,
             bytes_sent=self._outbox.bytes,
-            datagrams_received=self._received_datagrams,
-            bytes_received=self._received_bytes,
+            datagrams_received=self._inbox.datagrams,
+            bytes_received=self._inbox.bytes,
             dropped={reason: self._drops[reason] for reason in sorted(self._drops)},
             probes=dict(self._prober.outcomes),
             suspicions=self._membership.suspicions.begun,
@@ -1025,7 +990,7 @@ class Peer(NamedValues, Messaging):
 
     def unopened(self) -> list[Source]:
         """The hosts that send datagrams which do not open, the latest first: not all of many."""
-        return self._unopened.sources()
+        return self._inbox.unopened.sources()
 
     def check(self) -> None:
         """Assert every invariant of this member's state."""
@@ -1033,10 +998,68 @@ class Peer(NamedValues, Messaging):
         self._coordinates.check()
         self._quorum.check()
         if self.phase != "left":  # then no timer is set any more
-            self._check_messaging()
+            self._messaging.check()
         self.store.check()
         timer = self._timers.next
         assert self.phase != "running" or timer is not None, "a running member waits for nothing"
+
+    # Broadcasts and queries.
+
+    def broadcast(self, topic: str, payload: Any, now: int) -> int:
+        """Send an event to the users of all members, this one's included; its number.
+
+        `ValueError` or `TypeError` for a topic or a payload that cannot be carried,
+        `TooManyEvents` while there is no room: `broadcast_wait` says for how long.
+        """
+        number = self._messaging.broadcast(topic, payload, now)
+        self._settle(now)
+        return number
+
+    def broadcast_wait(self, now: int) -> int:
+        """How long until there is room for another event or query, in nanoseconds; usually 0."""
+        return self._broadcasts.wait(now)
+
+    def query(
+        self,
+        topic: str,
+        payload: Any,
+        timeout: int,
+        now: int,
+        *,
+        where: Where | None = None,
+        relays: int = 0,
+    ) -> int:
+        """Ask the users of the members that `where` selects; the number of the query.
+
+        Answers come as `QueryAnswered` until `QueryDone`, which comes when all have answered or
+        after `timeout` (ns). Each answer comes through so many `relays` besides. Without any, a
+        query that names its members goes to these alone. Errors are those of `broadcast`.
+        """
+        number = self._messaging.query(topic, payload, timeout, now, where=where, relays=relays)
+        self._settle(now)
+        return number
+
+    def answer(self, query: QueryId, payload: Any, now: int) -> bool:
+        """Answer a query, once. False when its time is up, or it has been answered.
+
+        `ValueError` or `TypeError` for a payload that cannot be carried.
+        """
+        is_sent = self._messaging.answer(query, payload, now)
+        self._settle(now)
+        return is_sent
+
+    def decline(self, query: QueryId, now: int) -> None:
+        """Say that no handler here answers this query, so that the asker need not wait."""
+        self._messaging.queries.answer(query, None, now)
+        self._settle(now)
+
+    def cancel_query(self, number: int) -> None:
+        """Forget a query of ours; answers to it are dropped."""
+        self._messaging.queries.cancel(number)
+
+    def user_counts(self) -> Mapping[str, int]:
+        """Counts of what became of events, queries and answers, by name."""
+        return self._messaging.counts()
 
     # After each call.
 
@@ -1099,89 +1122,9 @@ class Peer(NamedValues, Messaging):
         if self.on_write is not None:
             self.on_write()
 
-    def _take_former_rights(self, now: int) -> None:
-        """Take the rights that earlier boots had. Those of a boot under another name have to wait
-        until no expected member is missing: the directory may be a copy of that one's.
-        """
-        former, own = self._persistence.former_replicas(), list[str]()
-        again = self._copies.in_doubt_until
-        if now >= again:
-            own = [replica for replica, name in former.items() if self._is_ours(name)]
-            again = now + self._timing.probe_interval
-        self._rights.adopt(own)
-        if len(own) < len(former):
-            self._timers.set("former rights", again, self._take_former_rights)
-        elif former:
-            self._timers.set("former replicas", now, self._forget_former_replicas)
-
-    def _forget_former_replicas(self, now: int) -> None:
-        """Forget the replicas of earlier boots once no transfer to them can still be in flight."""
-        if self._rights.is_busy or not self._replication.stability.has_heard_from_all(now):
-            pause = PAUSE if self._rights.is_busy else self._timing.probe_interval
-            self._timers.set("former replicas", now + pause, self._forget_former_replicas)
-        else:
-            self._persistence.forget_replicas(self._persistence.former_replicas())
-
     def _count_expected(self) -> int | None:
         """Return the number of members whose clocks count, or None while that is unknown."""
         return len(self._quorum.known_names()) if self._shared.readiness.ready else None
-
-    def _is_ours(self, name: str) -> bool:
-        """Whether an earlier boot of this directory, under this name, was this member for sure."""
-        if self._shares_directory or name == self.name:
-            return True
-        known, key = self._membership.get(name), self._membership.me.key
-        if (
-            known is not None
-            and known.key == key
-            and (known.state is not State.LEFT or known.accuser)
-        ):
-            return False  # it may run; or its rights went to the member that made it leave
-        return not self._quorum.view.missing
-
-    def _after_rename(self, kind: str, rival: Address, now: int) -> None:
-        """This member has another name or key, because a process at this address has the former
-        one; `kind` is what users are told.
-        """
-        self._former_numbers.append(self._number)
-        self._number = number_of(self.name)
-        self._persistence.rename(self.name)
-        self._quorum.renamed()
-        if self.readiness.ready or kind == "copied":  # others know what it sent
-            self._broadcasts.renamed(now)
-        self._admissions.renamed(now)
-
-        def tell(now: int) -> None:  # where many start, names change soon
-            self._troubles.tell(kind, now, rival, self.name)
-
-        self._timers.set(kind, now + NAME_HOLDS, tell)
-
-    def _begin_anew(
-        self,
-        name: str,
-        machine: str,
-        entropy: Callable[[int], bytes],
-        original: Claim,
-        now: int,
-    ) -> None:
-        """This process runs from a copy of the directory of the member `original`, which runs too:
-        it becomes another member, with its own `name`, or with that of its `machine`.
-        """
-        membership = self._membership
-        former = membership.me
-        left = membership.identity.signed(former._replace(state=State.LEFT))
-        if self.readiness.ready:
-            self._rights.give_back(original)
-        identity = Identity(self._persistence.begin_anew(entropy))
-        own = name if name != original.name else machine
-        membership.rename(free_name(own, membership, original), now, identity)
-        membership.apply(original, now)
-        self.services.begin_anew()
-        self._after_rename("copied", original.address, now)
-        if former.name == original.name:
-            # Others believe the later boot, which was ours: now the original goes above that.
-            self._outbox.send_claim(original, left)
-        self._reconnect.call(original)
 
     def _forget_boot(self, name: str) -> None:
         """Drop what a member said before it went or restarted."""
@@ -1213,7 +1156,7 @@ class _Exchange(Listener):
         peer.ownership.forget()  # it may have other tags, which the version of the table omits
         peer.shards.placement.forget()
         peer._quorum.member_changed(event.member)
-        peer._on_member_event(event)
+        peer._messaging.on_member_event(event)
         peer._absences.member_changed(name)
         peer._lanes.member_changed()
         peer._rights.member_changed(name)
@@ -1255,13 +1198,13 @@ class _Exchange(Listener):
         peer = self._peer
         peer._work.update(("quorum", "shards", "absences"))
         peer.services.take_over()
-        peer._timers.set("former rights", 0, peer._take_former_rights)
+        peer._rights_recovery.start()
 
     def more_after_failure(self, now: int) -> bytes:
-        return self._peer._renewed(now)
+        return self._peer._key_rotation.renewed(now)
 
     def we_are_renamed(self, rival: Address, now: int) -> None:
-        self._peer._after_rename("renamed", rival, now)
+        self._peer._identity_changes.after_rename("renamed", rival, now)
 
     def we_have_left(self) -> None:
         self._peer.phase = "left"

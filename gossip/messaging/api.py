@@ -57,43 +57,29 @@ from .queries import Queries
 
 
 class Messaging:
-    """The calls of `Peer` for events and queries."""
+    """Owns the components for broadcasts, queries and RPCs, and routes messages to them."""
 
-    phase: str
-    _membership: Membership
-    _outbox: Outbox
-
-    @abstractmethod
-    def _settle(self, now: int) -> None: ...
-
-    def _make_messaging(self, shared: Shared) -> None:
-        self._broadcasts = Broadcasts(shared, deliver=self._deliver, lost=self._lost)
-        self._calls = Calls(shared)
-        self._queries = Queries(
+    def __init__(self, shared: Shared) -> None:
+        self._membership = shared.membership
+        self._outbox = shared.outbox
+        self.broadcasts = Broadcasts(shared, deliver=self._deliver, lost=self._lost)
+        self.calls = Calls(shared)
+        self.queries = Queries(
             shared,
-            self._calls,
+            self.calls,
             emit=self._emit,
             decode=self._decoded,
-            counts=self._broadcasts.counts,
+            counts=self.broadcasts.counts,
         )
 
     # For users.
 
     def broadcast(self, topic: str, payload: Any, now: int) -> int:
-        """Send an event to the users of all members, this one's included; its number.
-
-        `ValueError` or `TypeError` for a topic or a payload that cannot be carried,
-        `TooManyEvents` while there is no room: `broadcast_wait` says for how long.
-        """
+        """Implement `Peer.broadcast`."""
         _check_topic(topic)
         event = Broadcast("", 0, 0, topic, _encoded(payload, MAX_LARGE_PAYLOAD))
-        sequence = self._broadcasts.publish(event, now)
-        self._settle(now)
+        sequence = self.broadcasts.publish(event, now)
         return sequence
-
-    def broadcast_wait(self, now: int) -> int:
-        """How long until there is room for another event or query, in nanoseconds; usually 0."""
-        return self._broadcasts.wait(now)
 
     def query(
         self,
@@ -105,12 +91,7 @@ class Messaging:
         where: Where | None = None,
         relays: int = 0,
     ) -> int:
-        """Ask the users of the members that `where` selects; the number of the query.
-
-        Answers come as `QueryAnswered` until `QueryDone`, which comes when all have answered or
-        after `timeout` (ns). Each answer comes through so many `relays` besides. Without any, a
-        query that names its members goes to these alone. Errors are those of `broadcast`.
-        """
+        """Implement `Peer.query`."""
         _check_topic(topic)
         milliseconds = timeout // MILLISECOND
         if not 1 <= milliseconds <= MAX_TIMEOUT:
@@ -118,94 +99,80 @@ class Messaging:
         if type(relays) is not int or not 0 <= relays <= MAX_RELAYS:
             raise ValueError(f"answers go through at most {MAX_RELAYS} relays, not {relays!r}")
         meant = where or Where()
-        is_direct = not relays and self._queries.may_call(meant)
+        is_direct = not relays and self.queries.may_call(meant)
         data = _encoded(payload, MAX_DIRECT_PAYLOAD if is_direct else MAX_LARGE_PAYLOAD)
-        self._queries.admit()
+        self.queries.admit()
         if is_direct:
-            number = self._queries.call(meant.names, topic, data, now + timeout, now)
-            self._queries.on_gone()
-            self._settle(now)
+            number = self.queries.call(meant.names, topic, data, now + timeout, now)
+            self.queries.on_gone()
             return number
         query = Query("", 0, 0, topic, data, milliseconds, relays, meant)
-        number = self._broadcasts.publish(query, now, self._queries.opened)
-        self._queries.on_gone()
-        self._settle(now)
+        number = self.broadcasts.publish(query, now, self.queries.opened)
+        self.queries.on_gone()
         return number
 
     def answer(self, query: QueryId, payload: Any, now: int) -> bool:
-        """Answer a query, once. False when its time is up, or it has been answered.
-
-        `ValueError` or `TypeError` for a payload that cannot be carried.
-        """
-        answered = self._queries.answer(
-            query, _encoded(payload, self._queries.room_for(query)), now
+        """Implement `Peer.answer`."""
+        answered = self.queries.answer(
+            query, _encoded(payload, self.queries.room_for(query)), now
         )
-        self._settle(now)
         return answered
 
-    def decline(self, query: QueryId, now: int) -> None:
-        """Say that no handler here answers this query, so that the asker need not wait."""
-        self._queries.answer(query, None, now)
-        self._settle(now)
-
-    def cancel_query(self, number: int) -> None:
-        """Forget a query of ours; answers to it are dropped."""
-        self._queries.cancel(number)
-
-    def user_counts(self) -> Mapping[str, int]:
-        """Counts of what became of events, queries and answers, by name."""
-        counts = self._broadcasts.counts
+    def counts(self) -> Mapping[str, int]:
+        """Implement `Peer.user_counts`."""
+        counts = self.broadcasts.counts
         dropped = self._outbox.transmit_queue.dropped
         more = {"not passed on": dropped} if dropped else {}
         return {name: counts[name] for name in sorted(counts)} | more
 
+
     # Received.
 
-    def _on_user_message(self, message: UserMessage, sender: str, epoch: int, now: int) -> None:
+    def on_message(self, message: UserMessage, sender: str, epoch: int, now: int) -> None:
         if isinstance(message, Broadcast | Query | Part):
-            self._broadcasts.on_event(message, sender, now)
+            self.broadcasts.on_event(message, sender, now)
             return
         known = self._membership.get(sender)
         if known is None or known.epoch != epoch:
             return  # answers and repairs are between members
         match message:
             case Heads():
-                self._broadcasts.on_heads(message, sender, now)
+                self.broadcasts.on_heads(message, sender, now)
             case Lacking():
-                self._broadcasts.on_lacking(message, known)
+                self.broadcasts.on_lacking(message, known)
             case Begins():
-                self._broadcasts.on_begins(message, sender, now)
+                self.broadcasts.on_begins(message, sender, now)
             case Taken():
-                self._broadcasts.on_taken(message, sender, now)
+                self.broadcasts.on_taken(message, sender, now)
             case Call() | Called() | Reply():
-                self._calls.take(message, known, now)
+                self.calls.take(message, known, now)
             case Answer():
-                self._queries.on_answer(message, known)
+                self.queries.on_answer(message, known)
             case Answered():
-                self._queries.on_answered(message, known)
+                self.queries.on_answered(message, known)
 
-    def _on_member_event(self, event: MemberEvent) -> None:
+    def on_member_event(self, event: MemberEvent) -> None:
         """Tell `broadcasts` and `queries` of a member that came or went."""
         name = event.member.name
         if isinstance(event, MemberJoined):
             known = self._membership.get(name)
             if known is not None:
-                self._broadcasts.on_joined(name, known.epoch)
+                self.broadcasts.on_joined(name, known.epoch)
         elif isinstance(event, MemberRecovered):
-            self._broadcasts.on_recovered(name)
+            self.broadcasts.on_recovered(name)
         elif isinstance(event, MemberFailed | MemberLeft):
-            self._queries.on_gone()
+            self.queries.on_gone()
 
     # To users.
 
     def _deliver(self, event: Event, now: int) -> None:
         """Hand the next event of an origin to our user."""
         if isinstance(event, Query):
-            self._queries.on_query(event, now)
+            self.queries.on_query(event, now)
             return
         value = self._decoded(event.payload)
         if value is None:
-            self._broadcasts.counts["malformed"] += 1
+            self.broadcasts.counts["malformed"] += 1
             return
         size = len(event.payload)
         self._emit(UserEvent(event.origin, event.topic, value[0], event.sequence, event.boot, size))
@@ -222,10 +189,10 @@ class Messaging:
         except CrdtError:
             return None
 
-    def _check_messaging(self) -> None:
-        self._broadcasts.check()
-        self._queries.check()
-        self._calls.check()
+    def check(self) -> None:
+        self.broadcasts.check()
+        self.queries.check()
+        self.calls.check()
 
 
 def _check_topic(topic: str) -> None:

@@ -34,7 +34,7 @@ from coterie.gossip.messaging.queries import MAX_ASKED, MAX_OPEN, MAX_UNACKED
 from coterie.gossip.messaging.reassembly import MAX_BEGUN
 from coterie.gossip.messaging.transmit_queue import MAX_QUEUED
 from coterie.gossip.operator_warnings import TROUBLES_MAX
-from coterie.gossip.peer import FORMER_MAX
+from coterie.gossip.inbox import FORMER_MAX
 from coterie.gossip.probing.port_unreachable import MAX_PROBES
 from coterie.gossip.probing.prober import (
     MAX_CHALLENGES,
@@ -62,7 +62,7 @@ Size = tuple[str, int, int]
 def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
     """Every table of a member, with its limit in a cluster of `members`."""
     membership, chunks, replication = peer._membership, peer._chunks, peer._replication
-    broadcasts, queries, timers = peer._broadcasts, peer._queries, peer._timers
+    broadcasts, queries, timers = peer._broadcasts, peer._messaging.queries, peer._timers
     events = sum([len(log) for log in peer.store.log.values()])
     comparison = peer.store.comparer.progress
     told = comparison.known if comparison is not None else None
@@ -97,7 +97,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("removed secrets", len(peer._channel.removed), REMOVED_MAX),
         ("keyrings of others", len(peer.keys._marks), members),
         ("secrets in settings of others", len(peer.keys.settings), members),
-        ("former names", len(peer._former_numbers), FORMER_MAX),
+        ("former names", len(peer._inbox._former_numbers), FORMER_MAX),
         ("contexts of others", len(replication._seen), members),
         ("members to pull from", len(replication._behind), members),
         ("later contexts of others", len(replication.stability._settling), members),
@@ -215,7 +215,7 @@ def contacts(peer: Peer, members: int) -> list[Size]:
         ("contexts that have to arrive", len(peer._admissions._contexts), CONTEXTS_MAX),
         ("calls that a notice may quote", len(reconnect._nonces), CALLS_MAX),
         ("troubles told of", len(peer._troubles._told), TROUBLES_MAX),
-        ("hosts whose datagrams do not open", len(peer._unopened._sources), SOURCES_MAX),
+        ("hosts whose datagrams do not open", len(peer._inbox.unopened._sources), SOURCES_MAX),
         ("paths to other families", len(peer._roaming.paths), MAX_MEMBERS),
         ("second addresses of members", len(membership._second_addresses), members),
         ("members that pulled", len(peer._replication._answered), members),

@@ -57,7 +57,7 @@ REPLICATION_THRESHOLDS: Mapping[str, Threshold] = {
     "clock_trusted_after": Threshold(
         "gossip.cluster_clock.EVEN_FOR gossip.cluster_clock.ASK_EVERY", 5.0, 20.0
     ),
-    "session_key_lifetime": Threshold("gossip.peer.RENEW_AFTER", 20.0, 60.0),
+    "session_key_lifetime": Threshold("gossip.encryption.key_rotation.RENEW_AFTER", 20.0, 60.0),
 }
 """The thresholds of replication and garbage collection, which most plans lower."""
 

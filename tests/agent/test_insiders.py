@@ -90,8 +90,8 @@ async def test_who_takes_a_machine_reads_nothing_from_before_its_last_two_keys(m
                 await holds(lambda enough=enough: len(recorded) >= enough)
                 ends.append(len(recorded))
                 if len(ends) < 3:
-                    peer._keep_key_until = 0
-                    stolen._do(peer._renew_key, clock())
+                    peer._key_rotation._keep_key_until = 0
+                    stolen._do(peer._key_rotation.rotate, clock())
             others = {pair.other for pair in pairs._pairs.values()}
             keys = [Pair(*one, theirs) for one in pairs._privates for theirs in others]
             keys += pairs._pairs.values()

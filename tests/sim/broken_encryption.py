@@ -14,6 +14,8 @@ from coterie.gossip.encryption import keyring
 from coterie.gossip.encryption import keyring_sync as keys
 from coterie.gossip.encryption import sessions as pairs
 from coterie.gossip.encryption.keyring import Keyring
+from coterie.gossip.encryption.key_rotation import KeyRotation
+from coterie.gossip.inbox import Inbox
 from coterie.gossip.encryption.keyring_sync import Keys
 from coterie.gossip.encryption.secure_channel import Channel
 from coterie.gossip.encryption.sessions import Pair, Pairs
@@ -43,25 +45,25 @@ def numbers_count_too_early(patch: Any) -> None:
 
 def calls_list_the_caller(patch: Any) -> None:
     """A call is enough to become a member."""
-    honest = Peer._open_call
+    honest = Inbox._open_call
 
-    def open_call(self: Peer, datagram: bytes, source: Any, now: int) -> Any:
+    def open_call(self: Inbox, datagram: bytes, source: Any, now: int) -> Any:
         plain, _ = self._channel.open_call(datagram)
         for message in decode_datagram(plain).messages:
             if isinstance(message, Join):
                 self._membership.apply(message.claim, now)
         return honest(self, datagram, source, now)
 
-    patch.setattr(Peer, "_open_call", open_call)
+    patch.setattr(Inbox, "_open_call", open_call)
 
 
 def secrets_speak_for_members_of_pairs(patch: Any) -> None:
     """What is sealed as in release 0.2.0 is taken from a member that knows pairs."""
 
-    def open_call(self: Peer, datagram: bytes, _: Any, __: int) -> Any:
+    def open_call(self: Inbox, datagram: bytes, _: Any, __: int) -> Any:
         return decode_datagram(self._channel.open_call(datagram)[0])
 
-    patch.setattr(Peer, "_open_call", open_call)
+    patch.setattr(Inbox, "_open_call", open_call)
 
 
 def the_expelled_make_keyrings(patch: Any) -> None:
@@ -144,7 +146,7 @@ def removed_secrets_let_anyone_in(patch: Any) -> None:
 
 def nobody_renews_its_key(patch: Any) -> None:
     """A member that goes on from a snapshot uses its numbers again."""
-    patch.setattr(Peer, "_renewed", lambda self, now: self._membership.me.more)
+    patch.setattr(KeyRotation, "renewed", lambda self, now: self._membership.me.more)
 
 
 def whoever_is_spoken_to_is_heard(patch: Any) -> None:

@@ -165,7 +165,7 @@ async def test_of_many_sources_some_are_named():
         long_ago = clock() - round(checkup.LATELY * SECOND)
         for number in range(12):
             source = Address(f"127.0.1.{number}", 9)
-            one._started()._unopened.count(source, long_ago if number < 2 else clock())
+            one._started()._inbox.unopened.count(source, long_ago if number < 2 else clock())
         content = await examine(one)
     said = [each["what"] for each in content["findings"] if each["check"] == "datagrams"]
     assert len(said) == checkup.SOURCES_NAMED + 1

@@ -108,7 +108,7 @@ def test_an_expelled_member_that_is_spoken_to_is_not_heard(monkeypatch) -> None:
     peer, thief = talk.peers["n0"], talk.peers["n2"]
     monkeypatch.setattr(thief, "_renewed", lambda _: thief._membership.me.more)
     expelled(talk, peer, "n2")
-    peer._renew_key(talk.now)  # so that the next datagram begins another pair
+    peer._key_rotation.rotate(talk.now)  # so that the next datagram begins another pair
     peer._outbox.send_claim(thief._membership.me, peer._membership.me)
     talk._perform(peer)
     talk.run(20)

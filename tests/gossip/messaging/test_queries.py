@@ -47,7 +47,7 @@ def answer_all(talk: Conversation, value: Any = None) -> list[str]:
     done = [
         who
         for who, effect in asked
-        if effect.id in talk.peers[who]._queries._asked
+        if effect.id in talk.peers[who]._messaging.queries._asked
         and talk.answer(talk.peers[who], effect, value or who)
     ]
     return sorted(done)
@@ -148,7 +148,7 @@ def test_loss_loses_no_answer_and_none_comes_twice(relays: int) -> None:
         talk.run(5)
         assert sorted(answers(talk, "n0")) == sorted(talk.peers)
         talk.users.clear()
-    assert all(not peer._queries._unacked for peer in peers)
+    assert all(not peer._messaging.queries._unacked for peer in peers)
     assert peers[0].statistics().users["known answers"] > 0
 
 
@@ -166,7 +166,7 @@ def test_a_link_that_is_down_one_way_does_not_lose_an_answer() -> None:
     answer_all(talk)
     talk.run(0.2)
     assert "n3" in answers(talk, "n0"), "the second time, it goes through another one in any case"
-    assert not peers[3]._queries._unacked
+    assert not peers[3]._messaging.queries._unacked
 
 
 def test_an_answer_is_sent_a_bounded_number_of_times() -> None:
@@ -235,14 +235,14 @@ def test_queries_are_bounded_on_both_sides() -> None:
         for _ in range(MAX_OPEN // 2):
             talk.query(peer, "q", timeout=60)
         talk.run(0.3)
-        assert len(peer._queries._open) == MAX_OPEN // 2 * (round_ + 1)
+        assert len(peer._messaging.queries._open) == MAX_OPEN // 2 * (round_ + 1)
     with pytest.raises(TooManyEvents, match="64 queries are open"):
         talk.query(peer, "q")
     peer.cancel_query(1)
     talk.query(peer, "q")
     for sequence in range(1, MAX_ASKED + 9):
         friend.says(peer, Query(friend.name, WALL, sequence, "q", NIL, 9, 0, Where()))
-    assert len(peer._queries._asked) == MAX_ASKED
+    assert len(peer._messaging.queries._asked) == MAX_ASKED
     peer.check()
 
 
