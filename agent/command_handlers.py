@@ -23,9 +23,9 @@ from coterie.gossip import UserEvent
 from coterie.node.commands.command_runs import Run
 from coterie.node.config import Config
 from coterie.node.json_values import plain, printable
+from coterie.node.log_events import LogMessage, log_event
 from coterie.node.messaging import Question
 from coterie.node.node import Node
-from coterie.node.log_events import LogMessage, log_event
 
 log = logging.getLogger("coterie")
 
@@ -87,7 +87,11 @@ class Handlers:
                 commands = self._node.config.on_event
                 if not isinstance(event, UserEvent):
                     if commands:
-                        log.warning("up to %d events are lost to the commands", event.missed, extra=log_event("broadcast.lost", "count"))
+                        log.warning(
+                            "up to %d events are lost to the commands",
+                            event.missed,
+                            extra=log_event("broadcast.lost", "count"),
+                        )
                 elif event.topic in commands:
                     if event.topic not in queues:
                         queue = trio.open_memory_channel[tuple[UserEvent, str]](EVENTS_MAX)
@@ -98,7 +102,12 @@ class Handlers:
                     except trio.WouldBlock:
                         if not dropped[event.topic]:
                             text = "events about %r are dropped: %d wait for the command"
-                            log.warning(text, event.topic, EVENTS_MAX, extra=log_event("broadcast.dropping", "topic", "waiting"))
+                            log.warning(
+                                text,
+                                event.topic,
+                                EVENTS_MAX,
+                                extra=log_event("broadcast.dropping", "topic", "waiting"),
+                            )
                         dropped[event.topic] += 1
 
     def follow_settings(self) -> None:
@@ -125,7 +134,11 @@ class Handlers:
         if self._queries[topic] >= QUERIES_MAX or self._queries.total() >= ALL_QUERIES_MAX:
             if topic not in self._full:
                 self._full.add(topic)
-                log.warning("queries about %r are declined: too many wait for the command", topic, extra=log_event("query.declined", "topic"))
+                log.warning(
+                    "queries about %r are declined: too many wait for the command",
+                    topic,
+                    extra=log_event("query.declined", "topic"),
+                )
             return {"error": "declined: too many queries wait for the command"}
         self._queries[topic] += 1
         try:
@@ -144,7 +157,12 @@ class Handlers:
         """Run the command of a topic for one event after the other: that which it had then."""
         async for event, line in waiting:
             if count := dropped.pop(event.topic, 0):
-                log.warning("%d events about %r were dropped", count, event.topic, extra=log_event("broadcast.dropped", "count", "topic"))
+                log.warning(
+                    "%d events about %r were dropped",
+                    count,
+                    event.topic,
+                    extra=log_event("broadcast.dropped", "count", "topic"),
+                )
             run = Run(line, answers=False)
             await self._carry_out(run, event.origin, event.topic, event.payload)
 
@@ -177,5 +195,8 @@ class Handlers:
                     topic,
                     printable(origin),
                     run.fault,
-                    last and f": {last}", extra=log_event("command.failed", "command", "kind", "topic", "member", "reason", "output"),
+                    last and f": {last}",
+                    extra=log_event(
+                        "command.failed", "command", "kind", "topic", "member", "reason", "output"
+                    ),
                 )

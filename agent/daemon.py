@@ -38,11 +38,11 @@ from coterie.gossip import Address, MemberEvent, NameConflict
 from coterie.node import internal_api as inner
 from coterie.node.config import Config, HostName
 from coterie.node.errors import NodeClosed, NodeError, StartError, leaves
+from coterie.node.log_events import log_event
 from coterie.node.log_prefix import NAMES
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader, Lagged
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -135,7 +135,11 @@ def log_to_stderr(log_format: str = "text") -> None:
 
 def log_crash(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     """Log an error that ends the process, with its traceback in the same line."""
-    log.critical("the agent has ended, because of an error in it", exc_info=(kind, error, trace), extra=log_event("agent.crashed"))
+    log.critical(
+        "the agent has ended, because of an error in it",
+        exc_info=(kind, error, trace),
+        extra=log_event("agent.crashed"),
+    )
 
 
 def say_last(text: str) -> None:
@@ -192,7 +196,10 @@ async def serve(
         log.warning("%s", message.text, extra=message.extra)
     exposed = listeners.http is not None and not is_loopback(listeners.http.getsockname()[0])
     if certificates is None and exposed:
-        log.warning("tokens and data pass the network as they are; try: --http-cert", extra=log_event("http.unencrypted"))
+        log.warning(
+            "tokens and data pass the network as they are; try: --http-cert",
+            extra=log_event("http.unencrypted"),
+        )
     stop, left = trio.Event() if stop is None else stop, trio.Event()
     supervisor = Supervisor()
     node, kind_of_handlers = Node(config), Handlers
@@ -237,15 +244,27 @@ async def serve(
                             until=left.wait,
                         )
                     except Exception:
-                        log.exception("HTTP is not answered; trying again in %g s", SERVER_RETRY, extra=log_event("http.failed", "seconds"))
+                        log.exception(
+                            "HTTP is not answered; trying again in %g s",
+                            SERVER_RETRY,
+                            extra=log_event("http.failed", "seconds"),
+                        )
                         with trio.move_on_after(SERVER_RETRY):
                             await left.wait()
 
         if listeners.http is not None and listeners.local is not None:
-            log.info("HTTP is answered at %s too", listeners.local_url, extra=log_event("http.listening", "http"))
+            log.info(
+                "HTTP is answered at %s too",
+                listeners.local_url,
+                extra=log_event("http.listening", "http"),
+            )
         if listeners.health is not None:
             probed = Address(*listeners.health.getsockname()[:2])
-            log.info("probes are answered at http://%s", probed, extra=log_event("http.listening", "http"))
+            log.info(
+                "probes are answered at http://%s",
+                probed,
+                extra=log_event("http.listening", "http"),
+            )
         async with trio.open_nursery() as http:
             http.start_soon(answer)
             if isinstance(config.name, HostName) and config.join:
@@ -289,7 +308,13 @@ async def say_ready_by_name(node: Node, url: str, supervisor: Supervisor) -> Non
 
 def say_ready(node: Node, url: str, supervisor: Supervisor) -> None:
     """Tell in the log, and whoever supervises it, that the agent runs, and how it is reached."""
-    log.info("ready: name=%s gossip=%s http=%s", node.name, node.address, url, extra=log_event("agent.started", "member", "address", "http"))
+    log.info(
+        "ready: name=%s gossip=%s http=%s",
+        node.name,
+        node.address,
+        url,
+        extra=log_event("agent.started", "member", "address", "http"),
+    )
     supervisor.ready()
 
 
@@ -357,7 +382,11 @@ async def log_events(events: EventReader[MemberEvent], node: Node, supervisor: S
         if node.readiness.ready:
             supervisor.status(readiness_text(node))
         if isinstance(event, Lagged):
-            log.warning("%d membership events were not logged: too many at once", event.missed, extra=log_event("log.gap", "count"))
+            log.warning(
+                "%d membership events were not logged: too many at once",
+                event.missed,
+                extra=log_event("log.gap", "count"),
+            )
         elif not isinstance(event, NameConflict):  # the node logs that itself
             member = event.member
             kind = type(event).__name__

@@ -23,9 +23,9 @@ from coterie.gossip import Address
 from coterie.node import internal_api as inner
 from coterie.node.config import Config
 from coterie.node.errors import StartError
+from coterie.node.log_events import log_event
 from coterie.node.network.udp import bind, is_loopback
 from coterie.node.node import Node
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -74,16 +74,29 @@ class Interfaces(NamedTuple):
         ready = trio.Event()
         async with trio.open_nursery() as nursery:
             if self.dns is not None:
-                log.info("DNS is answered at %s", self.dns_address, extra=log_event("dns.listening", "address"))
+                log.info(
+                    "DNS is answered at %s",
+                    self.dns_address,
+                    extra=log_event("dns.listening", "address"),
+                )
                 nursery.start_soon(_keep_up, "DNS", self._import_dns, node, ready)
             if self.consul is not None:
                 if certificates is not None:
-                    log.info("Consul's clients are answered at https://%s", self.consul_address, extra=log_event("consul.listening", "address"))
+                    log.info(
+                        "Consul's clients are answered at https://%s",
+                        self.consul_address,
+                        extra=log_event("consul.listening", "address"),
+                    )
                 else:
-                    log.info("Consul's clients are answered at http://%s", self.consul_address, extra=log_event("consul.listening", "address"))
+                    log.info(
+                        "Consul's clients are answered at http://%s",
+                        self.consul_address,
+                        extra=log_event("consul.listening", "address"),
+                    )
                     if not is_loopback(self.consul.getsockname()[0]):
                         log.warning(
-                            "tokens and data of Consul's clients pass the network as they are", extra=log_event("consul.unencrypted")
+                            "tokens and data of Consul's clients pass the network as they are",
+                            extra=log_event("consul.unencrypted"),
                         )
                 load = partial(self._import_consul, certificates)
                 nursery.start_soon(_keep_up, "Consul's clients", load, node, ready)
@@ -115,7 +128,12 @@ async def _keep_up(what: str, load: Callable[[], Serve], node: Node, ready: trio
         except Exception:
             if node.phase == "left":
                 return
-            log.exception("%s: no answers; trying again in %g s", what, RETRY, extra=log_event("discovery.failed", "what", "seconds"))
+            log.exception(
+                "%s: no answers; trying again in %g s",
+                what,
+                RETRY,
+                extra=log_event("discovery.failed", "what", "seconds"),
+            )
             await trio.sleep(RETRY)
 
 

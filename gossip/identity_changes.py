@@ -2,117 +2,25 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
-from random import Random
-from typing import TypeVar
+from collections.abc import Callable
 
-from coterie.crdt import CausalContext, HybridClock, NamedValues, Replicated, Store
-from coterie.crdt.store import INTERNAL
-
-from .auto_naming import TELL_AFTER, SpareNames, free_name
-from .clone_detection import Copies
-from .cluster_clock import CommonClock
-from .coordinates import Coordinate, Vivaldi
-from .coordination.elections import Elections
-from .coordination.invalidations import Invalidations
-from .coordination.ownership import Ownership
-from .coordination.presence import Presences
-from .coordination.quota_borrowing import Shares
-from .coordination.quota_grants import Quotas
-from .coordination.rate_counters import Counts
+from .auto_naming import free_name
 from .coordination.services import Services
-from .decrypt_failures import Source, Unopened
-from .dispatch import Dispatcher, introductions
-from .effects import (
-    Effect,
-    MemberEvent,
-    MemberFailed,
-    MemberJoined,
-    MemberLeft,
-    MemberRecovered,
-    MemberUpdated,
-    Persist,
-    QuorumView,
-    Readiness,
-    transmit,
-)
-from .encryption.keyring_sync import Keys
-from .encryption.secure_channel import Channel
-from .encryption.sessions import Pair
-from .hooks import Listener, Machine, Work
-from .identity import Identity, member_id
-from .internal_maps import InternalMaps
-from .leave import Leave
+from .identity import Identity
+from .inbox import Inbox
 from .member import (
-    DURABLE,
-    OLDEST,
-    PROTOCOL,
-    REPLICA_BYTES,
     Address,
     Claim,
-    Member,
-    Recipient,
     State,
-    at_also,
-    has_disk,
-    in_pairs,
-    is_name,
-    new_recipient,
-    public_key,
-    replica_name,
 )
-from .members.address_discovery import AddressFrom, Roaming
-from .members.anti_entropy import AntiEntropy
-from .members.dissemination import Dissemination
-from .members.membership import Membership
-from .members.quorum import Expected, Quorum
-from .members.reconnect import CommonPorts, Reconnect
-from .members.suspicion import Case
-from .members.tag_sync import TagSync, encoded
-from .messaging.api import Messaging
-from .operator_warnings import Troubles
-from .outbox import Outbox
+from .members.quorum import Quorum
+from .members.reconnect import Reconnect
+from .messaging.broadcasts import Broadcasts
 from .peer_context import Shared
 from .persistence import Persistence
-from .probing.coordinate_client import CoordinateClient
-from .probing.port_unreachable import Refusals
-from .probing.prober import Prober
-from .random_streams import RandomStreams
-from .rate_limit import RateLimiter
 from .readiness import Admissions
-from .replication.absences import Absences
-from .replication.counter_rights import PAUSE, Rights
-from .replication.expiry import Endings
-from .replication.lanes import Lanes
-from .replication.push_pull import Replication
-from .replication.restore import WholeState
-from .replication.succession import Succession
-from .sharding.coordinator import Requests
-from .sharding.placement import Placement
-from .sharding.rebalancing import Shards
-from .statistics import Histogram, Statistics
-from .timers import Timers
-from .timing import SECOND, Timing
-from .wire.envelope import (
-    CALL,
-    INTRODUCTION,
-    MAX_DATAGRAM,
-    OVERHEAD,
-    PAIR,
-    UNOPENED,
-    VERSIONS,
-    Dropped,
-    decode_notice,
-    encode_notice,
-)
-from .wire.messages import Join, Opened, decode_datagram, number_of
-from .wire.version_1 import VERSION_1, Version1, is_notice
-
-from .inbox import Inbox
-from .messaging.broadcasts import Broadcasts
+from .replication.counter_rights import Rights
+from .timing import SECOND
 
 NAME_HOLDS = SECOND
 """The time after which users are told of a new name: so that they hear of the last."""
@@ -191,4 +99,3 @@ class IdentityChanges:
             # Others believe the later boot, which was ours: now the original goes above that.
             self._outbox.send_claim(original, left)
         self._reconnect.call(original)
-

@@ -3,99 +3,28 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
-from random import Random
-from typing import TypeVar
 
-from coterie.crdt import CausalContext, HybridClock, NamedValues, Replicated, Store
-from coterie.crdt.store import INTERNAL
-
-from .auto_naming import TELL_AFTER, SpareNames, free_name
-from .clone_detection import Copies
-from .cluster_clock import CommonClock
-from .coordinates import Coordinate, Vivaldi
-from .coordination.elections import Elections
-from .coordination.invalidations import Invalidations
-from .coordination.ownership import Ownership
-from .coordination.presence import Presences
-from .coordination.quota_borrowing import Shares
-from .coordination.quota_grants import Quotas
-from .coordination.rate_counters import Counts
-from .coordination.services import Services
-from .decrypt_failures import Source, Unopened
+from .decrypt_failures import Unopened
 from .dispatch import Dispatcher, introductions
 from .effects import (
-    Effect,
-    MemberEvent,
-    MemberFailed,
-    MemberJoined,
-    MemberLeft,
-    MemberRecovered,
-    MemberUpdated,
-    Persist,
-    QuorumView,
-    Readiness,
     transmit,
 )
 from .encryption.keyring_sync import Keys
 from .encryption.secure_channel import Channel
 from .encryption.sessions import Pair
-from .hooks import Listener, Machine, Work
-from .identity import Identity, member_id
-from .internal_maps import InternalMaps
-from .leave import Leave
 from .member import (
-    DURABLE,
     OLDEST,
     PROTOCOL,
-    REPLICA_BYTES,
     Address,
-    Claim,
-    Member,
     Recipient,
-    State,
-    at_also,
-    has_disk,
-    in_pairs,
-    is_name,
     new_recipient,
     public_key,
-    replica_name,
 )
-from .members.address_discovery import AddressFrom, Roaming
-from .members.anti_entropy import AntiEntropy
-from .members.dissemination import Dissemination
-from .members.membership import Membership
-from .members.quorum import Expected, Quorum
-from .members.reconnect import CommonPorts, Reconnect
-from .members.suspicion import Case
-from .members.tag_sync import TagSync, encoded
-from .messaging.api import Messaging
-from .operator_warnings import Troubles
-from .outbox import Outbox
+from .members.address_discovery import Roaming
+from .members.reconnect import Reconnect
 from .peer_context import Shared
-from .persistence import Persistence
-from .probing.coordinate_client import CoordinateClient
-from .probing.port_unreachable import Refusals
-from .probing.prober import Prober
-from .random_streams import RandomStreams
 from .rate_limit import RateLimiter
 from .readiness import Admissions
-from .replication.absences import Absences
-from .replication.counter_rights import PAUSE, Rights
-from .replication.expiry import Endings
-from .replication.lanes import Lanes
-from .replication.push_pull import Replication
-from .replication.restore import WholeState
-from .replication.succession import Succession
-from .sharding.coordinator import Requests
-from .sharding.placement import Placement
-from .sharding.rebalancing import Shards
-from .statistics import Histogram, Statistics
-from .timers import Timers
-from .timing import SECOND, Timing
 from .wire.envelope import (
     CALL,
     INTRODUCTION,
@@ -110,7 +39,6 @@ from .wire.envelope import (
 )
 from .wire.messages import Join, Opened, decode_datagram, number_of
 from .wire.version_1 import VERSION_1, Version1, is_notice
-
 
 PAIRED_FORMS = PAIR, INTRODUCTION
 """The first bytes of datagrams that are encrypted with a session key."""
@@ -228,7 +156,9 @@ class Inbox:
         known = self._membership.get(opened.sender)
         if not self._channel.speaks_2:
             raise Dropped("version")
-        is_later = known is None or known.epoch < opened.epoch or known.name == self._membership.me.name
+        is_later = (
+            known is None or known.epoch < opened.epoch or known.name == self._membership.me.name
+        )
         if known is not None and not is_later and public_key(known.more):
             raise Dropped("unpaired")  # it has not heard yet that we know pairs
         return opened
@@ -273,4 +203,3 @@ class Inbox:
                 goodbye = self._version_1.leave(self._membership.me.address)
                 self._outbox.effects.append(transmit((goodbye, source)))
         return False
-

@@ -11,14 +11,13 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
 from coterie.crdt import CausalContext, HybridClock, NamedValues, Replicated, Store
 from coterie.crdt.store import INTERNAL
 
-from .auto_naming import TELL_AFTER, SpareNames, free_name
+from .auto_naming import TELL_AFTER, SpareNames
 from .clone_detection import Copies
 from .cluster_clock import CommonClock
 from .coordinates import Coordinate, Vivaldi
@@ -30,8 +29,8 @@ from .coordination.quota_borrowing import Shares
 from .coordination.quota_grants import Quotas
 from .coordination.rate_counters import Counts
 from .coordination.services import Services
-from .decrypt_failures import Source, Unopened
-from .dispatch import Dispatcher, introductions
+from .decrypt_failures import Source
+from .dispatch import Dispatcher
 from .effects import (
     Effect,
     MemberEvent,
@@ -41,27 +40,21 @@ from .effects import (
     MemberRecovered,
     MemberUpdated,
     Persist,
+    QueryId,
     QuorumView,
     Readiness,
-    transmit,
 )
+from .encryption.key_rotation import KeyRotation
 from .encryption.keyring_sync import Keys
 from .encryption.secure_channel import Channel
-from .encryption.sessions import Pair
 from .hooks import Listener, Machine, Work
-from .effects import QueryId
-from .encryption.key_rotation import KeyRotation
+from .identity import Identity, member_id
 from .identity_changes import IdentityChanges
 from .inbox import Inbox
-from .replication.rights_recovery import RightsRecovery
-from .wire.query_filter import Where
-from .identity import Identity, member_id
 from .internal_maps import InternalMaps
 from .leave import Leave
 from .member import (
     DURABLE,
-    OLDEST,
-    PROTOCOL,
     REPLICA_BYTES,
     Address,
     Claim,
@@ -72,8 +65,6 @@ from .member import (
     has_disk,
     in_pairs,
     is_name,
-    new_recipient,
-    public_key,
     replica_name,
 )
 from .members.address_discovery import AddressFrom, Roaming
@@ -93,14 +84,14 @@ from .probing.coordinate_client import CoordinateClient
 from .probing.port_unreachable import Refusals
 from .probing.prober import Prober
 from .random_streams import RandomStreams
-from .rate_limit import RateLimiter
 from .readiness import Admissions
 from .replication.absences import Absences
-from .replication.counter_rights import PAUSE, Rights
+from .replication.counter_rights import Rights
 from .replication.expiry import Endings
 from .replication.lanes import Lanes
 from .replication.push_pull import Replication
 from .replication.restore import WholeState
+from .replication.rights_recovery import RightsRecovery
 from .replication.succession import Succession
 from .sharding.coordinator import Requests
 from .sharding.placement import Placement
@@ -108,20 +99,8 @@ from .sharding.rebalancing import Shards
 from .statistics import Histogram, Statistics
 from .timers import Timers
 from .timing import SECOND, Timing
-from .wire.envelope import (
-    CALL,
-    INTRODUCTION,
-    MAX_DATAGRAM,
-    OVERHEAD,
-    PAIR,
-    UNOPENED,
-    VERSIONS,
-    Dropped,
-    decode_notice,
-    encode_notice,
-)
-from .wire.messages import Join, Opened, decode_datagram, number_of
-from .wire.version_1 import VERSION_1, Version1, is_notice
+from .wire.query_filter import Where
+from .wire.version_1 import Version1
 
 T = TypeVar("T", bound=Replicated)
 
@@ -283,7 +262,9 @@ class Peer(NamedValues):
         )
         return me, identity
 
-    def _init_store(self, me: Claim, wall: Callable[[], int], uptime: Callable[[], int] | None) -> None:
+    def _init_store(
+        self, me: Claim, wall: Callable[[], int], uptime: Callable[[], int] | None
+    ) -> None:
         self.store = store = Store(replica_name(me.more), HybridClock(wall))
         store.on_write = self._written
         store.door = None  # whoever drives this peer lets in one step at a time
@@ -297,7 +278,9 @@ class Peer(NamedValues):
         )
         self._endings = Endings(self._timers, store, self._clock)
 
-    def _init_context(self, me: Claim, identity: Identity, random: Random, *, spare_names: bool) -> None:
+    def _init_context(
+        self, me: Claim, identity: Identity, random: Random, *, spare_names: bool
+    ) -> None:
         """Create the member table, the outbox and the other dependencies of all components."""
         timing, timers = self._timing, self._timers
         streams = RandomStreams(random)
@@ -649,7 +632,9 @@ class Peer(NamedValues):
     def effects(self) -> list[Effect]:
         """Take the effects that the driver has to perform, in order."""
         effects, self._outbox.effects = self._outbox.effects, []
-        return self._roaming.directed(effects)
+        if self._roaming.paths or self._membership.has_seconds:
+            return self._roaming.directed(effects)
+        return effects
 
     def change_secret(self, secret: bytes) -> None:
         """Talk under another secret from now on, and only to members that have it. So all have to

@@ -36,11 +36,11 @@ from coterie.node.durations import NS
 from coterie.node.durations import seconds as length_of
 from coterie.node.errors import ConfigError, NoSettingError, NotYetError
 from coterie.node.json_values import printable
+from coterie.node.log_events import LogMessage, log_event
 from coterie.node.log_prefix import log
 from coterie.node.network import addresses
 from coterie.node.network.udp import is_loopback, is_number, is_scoped
 from coterie.node.service_definitions import checked as checked_tables
-from coterie.node.log_events import LogMessage, log_event
 
 SECRET_FILE_BYTES_MAX = 65536
 
@@ -721,7 +721,12 @@ def _beside(config: Path, path: Path) -> Path:
     if path.is_absolute() or not path.exists():
         return beside
     if beside.exists() and not beside.samefile(path):
-        log.warning("secret_file: %s is used, not %s, which is there too", path.absolute(), beside, extra=log_event("settings.ambiguous", "path", "other"))
+        log.warning(
+            "secret_file: %s is used, not %s, which is there too",
+            path.absolute(),
+            beside,
+            extra=log_event("settings.ambiguous", "path", "other"),
+        )
     return path
 
 

@@ -25,12 +25,12 @@ from coterie.gossip import Address, Effect, Peer, Persist, Transmit
 from coterie.gossip.effects import CallAgain
 from coterie.node.durations import NS
 from coterie.node.join_port_rotation import FreshPorts
+from coterie.node.log_events import log_event
 from coterie.node.network.error_queue import name_of
 from coterie.node.network.udp import is_loopback
 from coterie.node.node_lock import Door, uninterrupted
 from coterie.node.storage.disk import Disk
 from coterie.node.system import Machine, Socket
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -289,7 +289,12 @@ class Driver:
             self._held_when_ready = self._disk.given
         if self.peer.address != self._announced:
             text = "announced address: %s, where others see this node, in place of %s"
-            log.info(text, self.peer.address, self._announced, extra=log_event("address.changed", "address", "former"))
+            log.info(
+                text,
+                self.peer.address,
+                self._announced,
+                extra=log_event("address.changed", "address", "former"),
+            )
             self._announced = self.peer.address
         if self.peer.next_wake != self._due:
             # The sleep is moved, not ended: most timers are set anew long before they are due, and

@@ -22,8 +22,8 @@ from coterie.node.driver import Driver, clock
 from coterie.node.durations import check_timeout
 from coterie.node.errors import NodeError, SyncTimeout
 from coterie.node.key_derivation import as_key, cluster_key
-from coterie.node.storage.disk import Disk
 from coterie.node.log_events import log_event
+from coterie.node.storage.disk import Disk
 
 log = logging.getLogger("coterie")
 
@@ -210,7 +210,10 @@ class Keys(Part):
             what = "the secret is empty or neither text nor bytes"
             raise NodeError(what, remedy="coterie keygen > new-secret")
         if as_key(text) is None:
-            log.warning("the new secret is not one that `coterie keygen` printed", extra=log_event("secret.weak"))
+            log.warning(
+                "the new secret is not one that `coterie keygen` printed",
+                extra=log_event("secret.weak"),
+            )
         return await trio.to_thread.run_sync(cluster_key, text, self._node().config.cluster)
 
     async def _check_all_can(self, keys: PeerKeys) -> None:

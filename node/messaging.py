@@ -23,9 +23,9 @@ import trio
 from coterie import gossip
 from coterie.node.durations import NS, check_timeout
 from coterie.node.errors import NodeBusy, NodeClosed
+from coterie.node.log_events import log_event
 from coterie.node.node_lock import uninterrupted
 from coterie.node.subscriptions import EventReader, Nothing, Reader
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -266,7 +266,11 @@ class Messaging:
                         self._do(peer.answer, asked.id, value, self._now())
                 answered = not scope.cancelled_caught
             except Exception:  # an error in a user's function must not end this node
-                log.exception("the answer to a query about %r failed", asked.topic, extra=log_event("query.failed", "topic"))
+                log.exception(
+                    "the answer to a query about %r failed",
+                    asked.topic,
+                    extra=log_event("query.failed", "topic"),
+                )
             finally:
                 self.busy -= 1
         if not answered and peer.phase != "left":

@@ -69,6 +69,7 @@ from coterie.node.key_derivation import as_key, cluster_key
 from coterie.node.keyring import CONFIRMED, Keys
 from coterie.node.local_group.group import Group
 from coterie.node.local_group.well_known_port import CommonPort, common_ports
+from coterie.node.log_events import log_event
 from coterie.node.messaging import Answerer, Answers, BroadcastReader, Messaging, Selection
 from coterie.node.network.addresses import text_of
 from coterie.node.network.seeds import Found, Seeds
@@ -83,7 +84,6 @@ from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watche
 from coterie.node.system import Machine, Socket, machine_of, no_garbage
 from coterie.node.tags import Tags
 from coterie.node.warning_messages import conflict, hint, sentence
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -219,13 +219,17 @@ class Node(NamedValues):
             if not is_loopback(self.config.bind_address.host):
                 self._ports = common_ports(str(self.config.cluster), self.config.join)
         if self.config.disk_key is not None and self.config.data_dir is None:
-            log.warning("without a data directory, there is nothing that the disk key could seal", extra=log_event("secret.unused"))
+            log.warning(
+                "without a data directory, there is nothing that the disk key could seal",
+                extra=log_event("secret.unused"),
+            )
         if self.config.data_dir is not None:
             secrets = self.config.disk_secrets
             if not all(map(as_key, secrets)):
                 log.warning(
                     "a disk key is not one that `coterie keygen` printed: passphrases can be tried"
-                    " on a stolen disk", extra=log_event("secret.weak")
+                    " on a stolen disk",
+                    extra=log_event("secret.weak"),
                 )
             with no_garbage():
                 self._disk = self._machine.disk(place_of(self.config.data_dir), secrets)
@@ -246,7 +250,9 @@ class Node(NamedValues):
         )
         self._checks = Checks(peer, self._machine, self._door)
         self._lists, self._picks = Lists(peer, self._machine), Picks(self._machine)
-        log.info("listening: gossip=%s", peer.address, extra=log_event("agent.listening", "address"))
+        log.info(
+            "listening: gossip=%s", peer.address, extra=log_event("agent.listening", "address")
+        )
         if self._group is not None:
             self._group.show(peer, self._has_ended)
         self._serving, self._ending, self._over = trio.Event(), trio.Event(), False
@@ -423,7 +429,8 @@ class Node(NamedValues):
             return cluster_key(secret, cluster)
         log.warning(
             "the secret is not one that `coterie keygen` printed: from one recorded datagram,"
-            " passphrases can be tried", extra=log_event("secret.weak")
+            " passphrases can be tried",
+            extra=log_event("secret.weak"),
         )
         limiter = trio.CapacityLimiter(1)
         return await trio.to_thread.run_sync(cluster_key, secret, cluster, limiter=limiter)
@@ -692,7 +699,11 @@ class Node(NamedValues):
     async def _tell_silent(self, called: Sequence[gossip.Address]) -> None:
         """Log at which of these addresses no member answers."""
         for address in await self._silent(called, JOIN_SECONDS):
-            log.warning("no member answers at %s; is that the address of one?", address, extra=log_event("join.unanswered", "address"))
+            log.warning(
+                "no member answers at %s; is that the address of one?",
+                address,
+                extra=log_event("join.unanswered", "address"),
+            )
 
     async def _silent(
         self, called: Sequence[gossip.Address], timeout: float

@@ -28,9 +28,9 @@ from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.node.config import Config
 from coterie.node.local_group.group import Group
 from coterie.node.local_group.shared_data_dir import Parts
+from coterie.node.log_events import log_event
 from coterie.node.network import error_queue, udp
 from coterie.node.storage.disk import Disk
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -105,7 +105,12 @@ class Machine:
         bound, all_bound = config.bind_address, config.bind_addresses
         if called and not any(udp.can_send(at, to) for at in all_bound for to in called):
             text = "no join address can be called: bind is %s, and %s has another address family"
-            log.warning(text, bound, next(iter(called)), extra=log_event("join.uncallable", "address", "other"))
+            log.warning(
+                text,
+                bound,
+                next(iter(called)),
+                extra=log_event("join.uncallable", "address", "other"),
+            )
         if config.advertise_addresses:
             return given(config.advertise_addresses[0], reached), AddressFrom.CONFIGURATION
         if not udp.is_everywhere(bound):

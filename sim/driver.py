@@ -304,7 +304,8 @@ class Driver:
     def perform(self, host: Host, peer: Peer, clock: int) -> None:
         """Perform the effects of a process in order, and set its timer."""
         host.in_step = False
-        host.member = peer.name
+        if host.hostname or host.boots > 1:  # a clone may be renamed
+            host.member = peer.name
         self.watch.stepped(host, peer, self.queue.now, clock)
         trouble = ""
         for effect in peer.effects():

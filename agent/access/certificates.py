@@ -67,9 +67,17 @@ class Certificates:
             try:
                 self._context = self._made()
             except ConfigError as error:
-                log.warning("%s; the certificate as it was is used on", error, extra=log_event("certificate.refused", "reason"))
+                log.warning(
+                    "%s; the certificate as it was is used on",
+                    error,
+                    extra=log_event("certificate.refused", "reason"),
+                )
             else:
-                log.info("%s: the certificate was read again", self._cert, extra=log_event("certificate.read", "path"))
+                log.info(
+                    "%s: the certificate was read again",
+                    self._cert,
+                    extra=log_event("certificate.read", "path"),
+                )
         self._warn()
         return self._context
 
@@ -119,10 +127,20 @@ class Certificates:
                 raise ConfigError("http_client_ca", what) from None
             context.verify_mode = ssl.CERT_REQUIRED
         if key.stat().st_mode & stat.S_IROTH:
-            log.warning("%s: %s can be read by every user; try: chmod 600", setting, key, extra=log_event("certificate.key_exposed", "setting", "path"))
+            log.warning(
+                "%s: %s can be read by every user; try: chmod 600",
+                setting,
+                key,
+                extra=log_event("certificate.key_exposed", "setting", "path"),
+            )
         begins, self._ends = validity(text)
         if begins > time.time():
-            log.error("http_cert: the certificate in %s is valid from %s on", cert, date(begins), extra=log_event("certificate.early", "path", "date"))
+            log.error(
+                "http_cert: the certificate in %s is valid from %s on",
+                cert,
+                date(begins),
+                extra=log_event("certificate.early", "path", "date"),
+            )
         self._said = math.inf
         self._warn()
         return context
@@ -136,10 +154,20 @@ class Certificates:
         self._said = stage
         if left < 0:
             text = "http_cert: the certificate in %s has expired on %s, so clients refuse it"
-            log.error(text, self._cert, date(self._ends), extra=log_event("certificate.expired", "path", "date"))
+            log.error(
+                text,
+                self._cert,
+                date(self._ends),
+                extra=log_event("certificate.expired", "path", "date"),
+            )
         else:
             text = "http_cert: the certificate in %s expires on %s"
-            log.warning(text, self._cert, date(self._ends), extra=log_event("certificate.expiring", "path", "date"))
+            log.warning(
+                text,
+                self._cert,
+                date(self._ends),
+                extra=log_event("certificate.expiring", "path", "date"),
+            )
 
 
 async def first_byte(stream: trio.SocketStream) -> bytes:

@@ -124,14 +124,25 @@ class TokenFile:
         self._stamp, tokens = now, []
         for found in self._read():
             if isinstance(found, ConfigError):
-                log.error("%s; this is left out", found, extra=log_event("tokens.line_refused", "reason"))
+                log.error(
+                    "%s; this is left out", found, extra=log_event("tokens.line_refused", "reason")
+                )
             else:
                 tokens.append(found)
         if not tokens and now is not None:
-            log.warning("%s has no tokens any more, so the former ones stay valid", self._path, extra=log_event("tokens.refused", "path"))
+            log.warning(
+                "%s has no tokens any more, so the former ones stay valid",
+                self._path,
+                extra=log_event("tokens.refused", "path"),
+            )
             return
         self._tokens = tokens
-        log.info("%s was read again: tokens=%d", self._path, len(tokens), extra=log_event("tokens.read", "path", "count"))
+        log.info(
+            "%s was read again: tokens=%d",
+            self._path,
+            len(tokens),
+            extra=log_event("tokens.read", "path", "count"),
+        )
 
     def _read(self) -> Iterator[Token | ConfigError]:
         """The token of each line, or what is wrong with it. No error has the text of the line: it

@@ -86,7 +86,12 @@ class Audit:
             what = f"the audit log {str(path)!r} cannot be used"
             raise StartError(what, why=why, remedy="another --audit") from None
         if lacks:
-            log.error("%s lacks its last %d records; see `coterie audit verify`", path, lacks, extra=log_event("audit.shortened", "path", "count"))
+            log.error(
+                "%s lacks its last %d records; see `coterie audit verify`",
+                path,
+                lacks,
+                extra=log_event("audit.shortened", "path", "count"),
+            )
 
     @property
     def last(self) -> Link:
@@ -157,12 +162,22 @@ class Audit:
             if self.missed and time.monotonic() - self._warned > WARN_SECONDS:
                 self._warned = time.monotonic()
                 why = getattr(error, "strerror", None) or error
-                log.error("changes are missing in the audit log %s: %s", self.path, why, extra=log_event("audit.failed", "path", "reason"))
+                log.error(
+                    "changes are missing in the audit log %s: %s",
+                    self.path,
+                    why,
+                    extra=log_event("audit.failed", "path", "reason"),
+                )
         else:
             self.missed = 0
             if missed:
                 self._warned = -math.inf
-                log.warning("%s is written again, and lacks %d changes", self.path, missed, extra=log_event("audit.resumed", "path", "count"))
+                log.warning(
+                    "%s is written again, and lacks %d changes",
+                    self.path,
+                    missed,
+                    extra=log_event("audit.resumed", "path", "count"),
+                )
 
     def _content(self, change: Change) -> dict[str, Any]:
         """A record without its place in the chain."""

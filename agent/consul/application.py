@@ -46,10 +46,10 @@ from coterie.agent.server.connections import IDLE_SECONDS, ListenerOptions, Serv
 from coterie.gossip import MemberUpdated
 from coterie.node import internal_api as inner
 from coterie.node.errors import NodeError
+from coterie.node.log_events import log_event
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node
 from coterie.node.subscriptions import Lagged
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie.consul")
 
@@ -230,7 +230,12 @@ class Application:
         except NodeError as error:  # it leaves
             status, why = 500, str(error)
         except Exception:
-            log.exception("%s %s was not answered", request.method, request.target[:200], extra=log_event("consul.request_failed", "method", "target"))
+            log.exception(
+                "%s %s was not answered",
+                request.method,
+                request.target[:200],
+                extra=log_event("consul.request_failed", "method", "target"),
+            )
             status, why = 500, "an error in the agent, which its log has"
         return _plain(status, why, _headers())
 

@@ -20,9 +20,9 @@ from typing import Any
 
 import trio
 
-from coterie.node.log_events import USER_FIELDS
 from coterie.agent.process.log_format import RECENT, Past, place
 from coterie.node.config import Config
+from coterie.node.log_events import USER_FIELDS
 from coterie.node.node import Node
 
 PACKAGES = (

@@ -146,7 +146,11 @@ class Responder:
             except NodeError:  # it leaves
                 response.set_rcode(dns.rcode.SERVFAIL)
             except Exception:
-                log.exception("the DNS question %s was not answered", query.question[0], extra=log_event("dns.question_failed", "question"))
+                log.exception(
+                    "the DNS question %s was not answered",
+                    query.question[0],
+                    extra=log_event("dns.question_failed", "question"),
+                )
                 response.set_rcode(dns.rcode.SERVFAIL)
         if response.flags & dns.flags.AA:
             stamps = self._zone.stamps(self._zone.asked)

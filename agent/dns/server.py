@@ -13,8 +13,8 @@ import trio
 from coterie.agent.dns.responder import Responder
 from coterie.agent.dns.zone import Zone
 from coterie.node import internal_api as inner
-from coterie.node.node import Node
 from coterie.node.log_events import log_event
+from coterie.node.node import Node
 
 log = logging.getLogger("coterie.dns")
 
@@ -80,7 +80,11 @@ def _guarded(answer: Callable[[bytes], bytes | None]) -> Callable[[bytes], bytes
         try:
             return answer(data)
         except Exception:
-            log.exception("the DNS question %s was not answered", data[:QUESTION_SHOWN], extra=log_event("dns.question_failed", "question"))
+            log.exception(
+                "the DNS question %s was not answered",
+                data[:QUESTION_SHOWN],
+                extra=log_event("dns.question_failed", "question"),
+            )
             return None
 
     return guarded

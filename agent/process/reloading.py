@@ -10,8 +10,8 @@ from coterie.agent.command_handlers import Handlers, missing
 from coterie.node import internal_api as inner
 from coterie.node.config import Config
 from coterie.node.errors import ConfigError
-from coterie.node.node import Node
 from coterie.node.log_events import log_event
+from coterie.node.node import Node
 
 log = logging.getLogger("coterie")
 
@@ -51,7 +51,10 @@ class Reloading:
         wrong with them, none is applied.
         """
         if self._running is None:
-            log.warning("the settings are not read again while the agent starts", extra=log_event("settings.refused"))
+            log.warning(
+                "the settings are not read again while the agent starts",
+                extra=log_event("settings.refused"),
+            )
             return
         try:
             new = self._read()
@@ -59,13 +62,25 @@ class Reloading:
             changed = [n for n in names if getattr(new, n) != getattr(self._config, n)]
             self._apply(new, {name for name in changed if name in LIVE})
         except ConfigError as error:
-            log.warning("the settings stay as they were: %s", error, extra=log_event("settings.refused", "mistake"))
+            log.warning(
+                "the settings stay as they were: %s",
+                error,
+                extra=log_event("settings.refused", "mistake"),
+            )
             return
         known = {*LIVE, "secret"} if self._has_next_secret(new, changed) else LIVE
         live = [name for name in changed if name in known]
-        log.info("settings were read again; changed: %s", ", ".join(live) or "nothing", extra=log_event("settings.read", "changed"))
+        log.info(
+            "settings were read again; changed: %s",
+            ", ".join(live) or "nothing",
+            extra=log_event("settings.read", "changed"),
+        )
         if waiting := [name for name in changed if name not in known]:
-            log.warning("a restart is needed for new settings: %s", ", ".join(waiting), extra=log_event("settings.waiting", "changed"))
+            log.warning(
+                "a restart is needed for new settings: %s",
+                ", ".join(waiting),
+                extra=log_event("settings.waiting", "changed"),
+            )
 
     def _has_next_secret(self, new: Config, changed: list[str]) -> bool:
         """Whether only the secret for the next start has changed, which `coterie keys list` shows.
@@ -76,7 +91,11 @@ class Reloading:
         if "secret" not in changed or "cluster" in changed or not has_one:
             return False
         if trouble := inner.change_next_secret(self._running[0], new.secret_bytes):
-            log.warning("the secret in the settings has changed: %s", trouble, extra=log_event("secret.set", "reason"))
+            log.warning(
+                "the secret in the settings has changed: %s",
+                trouble,
+                extra=log_event("secret.set", "reason"),
+            )
         self._config = replace(self._config, secret=new.secret)
         return True
 

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Mapping
 
 import trio
+
 from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
@@ -64,7 +65,12 @@ class Supervisor:
                 link.settimeout(0)
                 link.sendto(line.encode(), self._place)
         except (OSError, ValueError) as error:
-            log.warning("the service manager at NOTIFY_SOCKET was not told %s: %s", line, error, extra=log_event("supervisor.unreached", "what", "reason"))
+            log.warning(
+                "the service manager at NOTIFY_SOCKET was not told %s: %s",
+                line,
+                error,
+                extra=log_event("supervisor.unreached", "what", "reason"),
+            )
 
 
 def _patience(environ: Mapping[str, str]) -> float | None:

@@ -143,7 +143,10 @@ class Server:
                     for_ever = partial(self._idles, scope, math.inf)  # see `Http2`
                     await Http2(app, stream, read, for_ever, works).run()
         except Exception:
-            log.exception("an error in the agent has closed a connection", extra=log_event("http.connection_failed"))
+            log.exception(
+                "an error in the agent has closed a connection",
+                extra=log_event("http.connection_failed"),
+            )
         finally:
             self._works(scope)
             await close(stream)

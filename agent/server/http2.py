@@ -213,7 +213,9 @@ class Http2:
             scope[WHOLE], scope[GONE] = request.is_whole, request.when_gone
             await self._app(scope, request.receive, request.send)
         except Exception:
-            log.exception("an error in the agent has ended a request", extra=log_event("http.request_failed"))
+            log.exception(
+                "an error in the agent has ended a request", extra=log_event("http.request_failed")
+            )
         finally:
             request.close()
             self.say()

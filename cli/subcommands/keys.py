@@ -52,7 +52,10 @@ def new_secret(path: str) -> str:
     except UnicodeDecodeError:
         raise UsageError(f"{path!r} is not text", remedy="coterie keygen > FILE") from None
     if as_key(secret) is None:
-        log.warning("the new secret is not one that `coterie keygen` printed", extra=log_event("secret.weak"))
+        log.warning(
+            "the new secret is not one that `coterie keygen` printed",
+            extra=log_event("secret.weak"),
+        )
     return text
 
 

@@ -133,8 +133,6 @@ class Roaming:
 
     def directed(self, effects: list[Effect]) -> list[Effect]:
         """The effects, with each datagram sent to the address at which its member is reached."""
-        if not (self.paths or self._membership.has_seconds):
-            return effects
         return [
             effect._replace(destination=self._way(effect.destination))
             if isinstance(effect, Transmit) and type(effect) is not Straight

@@ -6,7 +6,6 @@ This part of `Peer` routes calls and messages to `broadcasts`, which sends and o
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections.abc import Mapping
 from typing import Any
 
@@ -23,8 +22,6 @@ from coterie.gossip.effects import (
     UserEvent,
     UserEventsLost,
 )
-from coterie.gossip.members.membership import Membership
-from coterie.gossip.outbox import Outbox
 from coterie.gossip.peer_context import Shared
 from coterie.gossip.rpc import Calls
 from coterie.gossip.timing import MILLISECOND
@@ -78,8 +75,7 @@ class Messaging:
         """Implement `Peer.broadcast`."""
         _check_topic(topic)
         event = Broadcast("", 0, 0, topic, _encoded(payload, MAX_LARGE_PAYLOAD))
-        sequence = self.broadcasts.publish(event, now)
-        return sequence
+        return self.broadcasts.publish(event, now)
 
     def query(
         self,
@@ -113,10 +109,7 @@ class Messaging:
 
     def answer(self, query: QueryId, payload: Any, now: int) -> bool:
         """Implement `Peer.answer`."""
-        answered = self.queries.answer(
-            query, _encoded(payload, self.queries.room_for(query)), now
-        )
-        return answered
+        return self.queries.answer(query, _encoded(payload, self.queries.room_for(query)), now)
 
     def counts(self) -> Mapping[str, int]:
         """Implement `Peer.user_counts`."""
@@ -124,7 +117,6 @@ class Messaging:
         dropped = self._outbox.transmit_queue.dropped
         more = {"not passed on": dropped} if dropped else {}
         return {name: counts[name] for name in sorted(counts)} | more
-
 
     # Received.
 

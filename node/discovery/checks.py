@@ -25,11 +25,11 @@ from coterie.gossip.coordination.services import MACHINE, NO_MACHINE, Found
 from coterie.node import service_definitions as definitions
 from coterie.node.discovery.instances import made
 from coterie.node.durations import NS
+from coterie.node.log_events import log_event
 from coterie.node.node_lock import Door
 from coterie.node.redaction import without_logins
 from coterie.node.service_definitions import Check
 from coterie.node.system import Machine
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -342,7 +342,12 @@ class Checks:
         else:
             running.critical_for += seen
         if instance != MACHINE and (running.critical_for or 0.0) >= (check.deregister or math.inf):
-            log.warning("the service %r is deregistered: %s", instance, output[:OUTPUT_MAX], extra=log_event("service.deregistered", "service", "output"))
+            log.warning(
+                "the service %r is deregistered: %s",
+                instance,
+                output[:OUTPUT_MAX],
+                extra=log_event("service.deregistered", "service", "output"),
+            )
             self.set(instance, ())
             peer.services.delete(instance)
             return

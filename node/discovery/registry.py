@@ -25,10 +25,10 @@ from coterie.node.discovery.instances import (
     made,
 )
 from coterie.node.errors import ConfigError
+from coterie.node.log_events import log_event
 from coterie.node.node_lock import reads, uninterrupted
 from coterie.node.service_definitions import Check, Service, Tables
 from coterie.node.subscriptions import StateReader, while_kept
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -154,7 +154,11 @@ class Services(Part):
         record = service.record
         renamed = before is None or before.name != record.name
         if renamed and not definitions.HOST_NAME.fullmatch(record.name):
-            log.info("the service %r has a name that DNS cannot carry", record.name, extra=log_event("service.not_in_dns", "service"))
+            log.info(
+                "the service %r has a name that DNS cannot carry",
+                record.name,
+                extra=log_event("service.not_in_dns", "service"),
+            )
         if before is not None:
             record = record._replace(maintenance=before.maintenance)
         record = self._write(peer, service.id, record, service.checks, settings=settings or None)

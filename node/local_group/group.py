@@ -23,10 +23,10 @@ from coterie.node.local_group.runtime_dirs import folder_name
 from coterie.node.local_group.shared_data_dir import Parts
 from coterie.node.local_group.slots import Places, Secret
 from coterie.node.local_group.well_known_port import CommonPort
+from coterie.node.log_events import log_event
 from coterie.node.network.addresses import text_of
 from coterie.node.network.seeds import Found
 from coterie.node.node_lock import uninterrupted
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -157,7 +157,11 @@ class Group:
                 found = self._places.others()
         except StartError as error:
             if not self._troubled:
-                log.warning("new processes may not find this one: %s", error, extra=log_event("group.hidden", "reason"))
+                log.warning(
+                    "new processes may not find this one: %s",
+                    error,
+                    extra=log_event("group.hidden", "reason"),
+                )
             self._troubled = True
             return
         self._written, self._troubled = peer.address, False

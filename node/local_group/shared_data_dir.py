@@ -21,9 +21,9 @@ from coterie.crdt import BoundedCounter, CausalContext, CrdtError, HybridClock, 
 from coterie.gossip.persistence import Persistence
 from coterie.node.errors import NodeError
 from coterie.node.local_group.slots import Folder, identity
+from coterie.node.log_events import log_event
 from coterie.node.node_lock import uninterrupted
 from coterie.node.storage.disk import FILE, LOG, is_used, read_records, unsealed
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -97,7 +97,12 @@ class Parts:
         try:
             read_records(part, self._secrets)
         except TROUBLES as error:
-            log.warning("%s has no process, and cannot be sealed: %s", part, error, extra=log_event("data.part_unusable", "path", "reason"))
+            log.warning(
+                "%s has no process, and cannot be sealed: %s",
+                part,
+                error,
+                extra=log_event("data.part_unusable", "path", "reason"),
+            )
         finally:
             if is_numbered:
                 self._locks.release(lock)
@@ -134,10 +139,19 @@ class Parts:
                 return
             held, has_more = found
             if has_more or not context().covers(held):
-                log.info("%s has no process, and something that others lack: bringing in", part, extra=log_event("data.part_found", "path"))
+                log.info(
+                    "%s has no process, and something that others lack: bringing in",
+                    part,
+                    extra=log_event("data.part_found", "path"),
+                )
                 await run(number)
         except TROUBLES as error:
-            log.warning("%s has no process, and cannot be brought in: %s", part, error, extra=log_event("data.part_unusable", "path", "reason"))
+            log.warning(
+                "%s has no process, and cannot be brought in: %s",
+                part,
+                error,
+                extra=log_event("data.part_unusable", "path", "reason"),
+            )
         finally:
             self._locks.release(lock)
         self._seen[part] = _state_of(part)

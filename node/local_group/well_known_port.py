@@ -23,10 +23,10 @@ from coterie.gossip import Address, Peer
 from coterie.gossip.members.reconnect import CommonPorts
 from coterie.node.errors import StartError
 from coterie.node.local_group.slots import Places, network
+from coterie.node.log_events import log_event
 from coterie.node.network.addresses import GOSSIP_PORT, split_join
 from coterie.node.network.udp import bind, is_everywhere, is_local, is_loopback, lent
 from coterie.node.node_lock import in_forks
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -89,7 +89,11 @@ class CommonPort:
             await trio.sleep_forever()
         with await self._bind() as sock:
             _sockets.add(sock)
-            log.info("listening for other machines: gossip=%s", Address(*sock.getsockname()[:2]), extra=log_event("agent.listening", "address"))
+            log.info(
+                "listening for other machines: gossip=%s",
+                Address(*sock.getsockname()[:2]),
+                extra=log_event("agent.listening", "address"),
+            )
             self.is_open = True
             self._opened(self._port)
             while True:
@@ -142,13 +146,21 @@ class CommonPort:
                 "%s (%s): agents and earlier releases find this application here only if their"
                 " `join` names port %d"
             )
-            log.info(text, trouble.what, trouble.why, self._ports.own, extra=log_event("port.shared", "what", "reason", "port"))
+            log.info(
+                text,
+                trouble.what,
+                trouble.why,
+                self._ports.own,
+                extra=log_event("port.shared", "what", "reason", "port"),
+            )
         else:
             text = (
                 "other machines may not find this one: %s (%s); try: the same free port for all"
                 " addresses in `join`, on all machines"
             )
-            log.warning(text, trouble.what, trouble.why, extra=log_event("port.taken", "what", "reason"))
+            log.warning(
+                text, trouble.what, trouble.why, extra=log_event("port.taken", "what", "reason")
+            )
 
 
 def _is_ours(places: Places, name: str) -> bool:

@@ -15,8 +15,8 @@ import trio
 
 from coterie.gossip import Address
 from coterie.node.errors import ConfigError
-from coterie.node.network.addresses import FILE, JOIN_MAX, SRV, split_join
 from coterie.node.log_events import log_event
+from coterie.node.network.addresses import FILE, JOIN_MAX, SRV, split_join
 
 log = logging.getLogger("coterie")
 
@@ -77,7 +77,13 @@ class JoinFile:
         found, troubles = await look_up_all(places, self._resolve, PATIENCE)
         for place in troubles.keys() - self._troubles:
             text = "%s in %s cannot be resolved: %s"
-            log.warning(text, place[0], self._name, troubles[place], extra=log_event("join.unresolved", "host", "file", "reason"))
+            log.warning(
+                text,
+                place[0],
+                self._name,
+                troubles[place],
+                extra=log_event("join.unresolved", "host", "file", "reason"),
+            )
         self._behind = {place: found.get(place, self._behind.get(place, [])) for place in places}
         self._troubles = troubles
         return [address for behind in self._behind.values() for address in behind]

@@ -22,10 +22,10 @@ import trio
 
 from coterie.gossip import Address
 from coterie.node.errors import ConfigError
+from coterie.node.log_events import log_event
 from coterie.node.network.addresses import FILE, SRV, checked_join, split_join
 from coterie.node.network.join_files import JoinFile, Place, look_up_all
 from coterie.node.network.udp import is_number, is_scoped, normal, plain
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -131,7 +131,12 @@ class Seeds:
                 self.unheard.discard(place)
             trouble, former = troubles.get(place, ""), self._failing.get(place, "")
             if trouble and (not former or (place[0].startswith(FILE) and trouble != former)):
-                log.warning("%s cannot be resolved and is tried again: %s", place[0], trouble, extra=log_event("join.unresolved", "host", "reason"))
+                log.warning(
+                    "%s cannot be resolved and is tried again: %s",
+                    place[0],
+                    trouble,
+                    extra=log_event("join.unresolved", "host", "reason"),
+                )
             if place in self._failing:
                 self._failing[place] = trouble
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from coterie.crdt import Store
 from coterie.crdt.write_limits import Limits
 from coterie.node.config import Config
-from coterie.node.storage.disk import Disk
 from coterie.node.log_events import log_event
+from coterie.node.storage.disk import Disk
 
 log = logging.getLogger("coterie")
 
@@ -37,7 +37,13 @@ def limits_of(
                 continue
             if field not in warned:
                 warned[field] = None
-                log.warning("this node has %d bytes of data, and %s is %d", size, field, limit, extra=log_event("data.nearly_full", "size", "setting", "limit"))
+                log.warning(
+                    "this node has %d bytes of data, and %s is %d",
+                    size,
+                    field,
+                    limit,
+                    extra=log_event("data.nearly_full", "size", "setting", "limit"),
+                )
             if size >= limit:
                 return f"this node is full, with {size} bytes of data ({field} is {limit})"
         return ""

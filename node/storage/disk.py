@@ -36,11 +36,11 @@ import trio
 from coterie.gossip.statistics import Histogram
 from coterie.node.durations import NS
 from coterie.node.errors import DiskError, StartError
+from coterie.node.log_events import log_event
 from coterie.node.node_lock import in_forks, uninterrupted
 from coterie.node.storage import checksum as disk_sum
 from coterie.node.storage.checksum import Sum, TornError
 from coterie.node.storage.encryption import MARK, PLACE_BYTES, DiskKey, SealedError, key_of
-from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
@@ -164,7 +164,9 @@ class Disk:
             records = self._read(identity(directory / FILE))
             self._is_in_use = records.pop(IN_USE, None) is not None
             if self._is_in_use and not has_log:
-                log.warning(LOG_IS_MISSING, directory / LOG, extra=log_event("data.log_missing", "path"))
+                log.warning(
+                    LOG_IS_MISSING, directory / LOG, extra=log_event("data.log_missing", "path")
+                )
             self._begin_use()
             files = (directory.absolute() / name for name in (FILE, LOG))
             self._files = {path: identity(path) for path in files}
@@ -326,7 +328,12 @@ class Disk:
         except BaseException as error:
             self._waiting = waiting | self._waiting
             if isinstance(error, DiskError) and self._failure is None:
-                log.critical("the state cannot be saved (%s); try: %s", error.why, error.remedy, extra=log_event("data.unsaved", "reason", "remedy"))
+                log.critical(
+                    "the state cannot be saved (%s); try: %s",
+                    error.why,
+                    error.remedy,
+                    extra=log_event("data.unsaved", "reason", "remedy"),
+                )
             self._failure = error
             raise
         finally:

@@ -16,8 +16,8 @@ from typing import Any
 import trio
 
 from coterie.crdt import CausalContext, Store
-from coterie.node.storage.disk import Disk
 from coterie.node.log_events import log_event
+from coterie.node.storage.disk import Disk
 
 log = logging.getLogger("coterie")
 

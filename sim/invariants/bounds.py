@@ -21,6 +21,7 @@ from coterie.gossip.decrypt_failures import SOURCES_MAX
 from coterie.gossip.encryption.keyring import SECRETS_MAX
 from coterie.gossip.encryption.secure_channel import REMOVED_MAX
 from coterie.gossip.encryption.sessions import PAIRS_MAX
+from coterie.gossip.inbox import FORMER_MAX
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.members.reconnect import CALLS_MAX
 from coterie.gossip.members.suspicion import CASES_MAX
@@ -34,7 +35,6 @@ from coterie.gossip.messaging.queries import MAX_ASKED, MAX_OPEN, MAX_UNACKED
 from coterie.gossip.messaging.reassembly import MAX_BEGUN
 from coterie.gossip.messaging.transmit_queue import MAX_QUEUED
 from coterie.gossip.operator_warnings import TROUBLES_MAX
-from coterie.gossip.inbox import FORMER_MAX
 from coterie.gossip.probing.port_unreachable import MAX_PROBES
 from coterie.gossip.probing.prober import (
     MAX_CHALLENGES,

@@ -9,17 +9,16 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from coterie.gossip import Peer
 from coterie.gossip.encryption import keyring
 from coterie.gossip.encryption import keyring_sync as keys
 from coterie.gossip.encryption import sessions as pairs
-from coterie.gossip.encryption.keyring import Keyring
 from coterie.gossip.encryption.key_rotation import KeyRotation
-from coterie.gossip.inbox import Inbox
+from coterie.gossip.encryption.keyring import Keyring
 from coterie.gossip.encryption.keyring_sync import Keys
 from coterie.gossip.encryption.secure_channel import Channel
 from coterie.gossip.encryption.sessions import Pair, Pairs
 from coterie.gossip.identity import Identity
+from coterie.gossip.inbox import Inbox
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.wire.messages import Join, decode_datagram

@@ -28,8 +28,8 @@ from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.schemas import WAITS, Details, F
 from coterie.crdt import CrdtError
 from coterie.node.errors import DiskError, NodeBusy, NodeClosed
-from coterie.node.node import Node
 from coterie.node.log_events import log_event
+from coterie.node.node import Node
 
 log = logging.getLogger("coterie.http")
 
@@ -123,7 +123,9 @@ def _refusal(error: Exception) -> Response:
         case NodeClosed():
             return Problem(503, "the node is leaving").response()
         case _:
-            log.error("an error in the agent", exc_info=error, extra=log_event("http.request_failed"))
+            log.error(
+                "an error in the agent", exc_info=error, extra=log_event("http.request_failed")
+            )
             return Problem(500, f"{type(error).__name__} in the agent, see its log").response()
 
 

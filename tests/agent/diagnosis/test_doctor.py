@@ -14,12 +14,12 @@ from coterie.agent.diagnosis import doctor as checkup
 from coterie.agent.diagnosis import findings
 from coterie.agent.diagnosis.doctor import examine
 from coterie.agent.process.log_format import Past, RecentEvents
-from coterie.node.log_events import log_event
 from coterie.gossip import Address
 from coterie.gossip.effects import QuorumView
 from coterie.node import Node
 from coterie.node.diagnosis.process_stats import VITALS, vitals
 from coterie.node.driver import clock
+from coterie.node.log_events import log_event
 from coterie.node.system import Machine, place
 from tests.node.test_node import config, until
 

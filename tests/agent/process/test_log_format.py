@@ -24,7 +24,15 @@ def failure():
 
 
 def test_an_event_is_an_object_with_its_name_and_values():
-    form, event = JsonFormat(), record("MemberFailed: %s at %s", 'a "b"\n\u2028é', "[::1]:7847", event="member.failed member address")
+    form, event = (
+        JsonFormat(),
+        record(
+            "MemberFailed: %s at %s",
+            'a "b"\n\u2028é',
+            "[::1]:7847",
+            event="member.failed member address",
+        ),
+    )
     line = form.format(event)
     content = json.loads(line)
     assert "\n" not in line
@@ -40,7 +48,11 @@ def test_an_event_is_an_object_with_its_name_and_values():
 
 def test_numbers_stay_numbers_and_a_traceback_is_in_the_same_line():
     form = JsonFormat()
-    content = json.loads(form.format(record("HTTP is not answered; trying again in %g s", 10.0, event="http.failed seconds")))
+    content = json.loads(
+        form.format(
+            record("HTTP is not answered; trying again in %g s", 10.0, event="http.failed seconds")
+        )
+    )
     assert content["seconds"] == 10.0
     event = record("an error in the agent has closed a connection", error=failure())
     line = form.format(event)
@@ -57,8 +69,22 @@ def test_text_is_as_it_was():
 def test_the_latest_events_are_kept():
     recent = RecentEvents()
     for number in range(EVENTS_KEPT + 1):
-        recent.handle(record("%d events about %r were dropped", number, "t", event="broadcast.dropped count topic"))
-    recent.handle(record("HTTP clients have to wait: %s", "no room", level=logging.WARNING, event="http.full reason"))
+        recent.handle(
+            record(
+                "%d events about %r were dropped",
+                number,
+                "t",
+                event="broadcast.dropped count topic",
+            )
+        )
+    recent.handle(
+        record(
+            "HTTP clients have to wait: %s",
+            "no room",
+            level=logging.WARNING,
+            event="http.full reason",
+        )
+    )
     kept = recent.since(0)
     assert len(kept) == EVENTS_KEPT
     assert kept[0].values == {"count": 2, "topic": "t"}
