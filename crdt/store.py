@@ -22,12 +22,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from hashlib import blake2b
 from itertools import chain, filterfalse, islice, repeat
-from operator import methodcaller
 from typing import Self, TypeVar
 
 from .batch import EVENTS_MAX, MESSAGE_BYTES_MAX, Attempt, Batches, Block, Missing, needed
 from .clock import MAX_TIMESTAMP, HybridClock
-from .codec import baseline_of, encode, pack_small
+from .codec import baseline_of, encode
 from .context import NO_BASELINE, Baseline, CausalContext, Span
 from .counter import BoundedCounter, PNCounter
 from .errors import CrdtError
@@ -56,41 +55,24 @@ from .lanes import lane_of
 from .leaf_hashes import Comparer, LeafHashes
 from .mutation_lock import AT_ONCE, REFUSED, Door, changes
 from .paths import require_type, section, sections, walk
-from .range_sync import Comparison, RangeContext
 from .replicated import Replicated, stamps
 from .schema import TYPES
 from .store_format import (
-    BASELINE,
-    CONTEXT,
-    FLOOR,
     INTERNAL,
-    LEAF,
-    MARK,
-    ONE,
-    RANGE,
+    INTERNAL_KEY_PREFIX,
     STORE,
     Names,
     Record,
-    baseline_records,
-    batch_record,
     decode_message,
-    event_records,
     parse_key,
-    range_record,
-    read_baseline,
-    read_records,
 )
+from .store_records import StoreRecords, has_compact_record, leaf_record
 from .values import REMOVED, Ended
 from .write_limits import Limits
 
 __all__ = ["INTERNAL", "Store", "parse_key"]
 
 T = TypeVar("T", bound=Replicated)
-
-_INTERNAL_KEYS = escape(encode_key(INTERNAL))
-"""The beginning of their keys."""
-
-_IS_INTERNAL = methodcaller("startswith", _INTERNAL_KEYS)
 
 WIDE = 8
 """The most replicas that a context tells of one by one, beside those that write now: some 150 bytes
@@ -139,25 +121,18 @@ class Store(Kernel):
         self.batches = Batches(self.log)
         self._attempt: Attempt | None = None
         """The batch that is under way."""
-        self._unsaved_batches: dict[bytes, bytes | None] = {}
-        """Their records that the disk lacks; None for one that has to go."""
+        self._records = StoreRecords(self)
         self._floor = CausalContext()
         """The events that the log does not have any more."""
         self.unlogged: dict[bytes, None] = {}
         """The keys of tombstones and removals that a comparison or a disk has brought: the log may
         lack their events, so `cut` looks at them by themselves."""
-        self._to_delete: list[Span] = []
-        """The events whose records on disk have to go."""
-        self._floor_changed = False
         self.history: deque[tuple[str, int, bytes]] = deque(maxlen=HISTORY_EVENTS_MAX)
         """The last events that were cut, with their keys, for `changed_since`."""
         self.baselines: dict[bytes, Baseline] = {}
         """The latest baselines that this store can read messages of, by id."""
-        self._saved_baseline = NO_BASELINE
         self._summary = (-1, b"")
         self._ahead = (-1, NOTHING, NOTHING)
-        self._ranges: dict[bytes, CausalContext] = {}
-        """The contexts of the ranges that have records, by the keys of these."""
         self.internal: dict[bytes, None] = {}
         """The keys of `INTERNAL` names that have changed, until the node has taken them."""
         self.changed_rights: dict[bytes, None] | None = None
@@ -371,7 +346,7 @@ class Store(Kernel):
                 else:
                     events[key] = [event]
             self.hashes.changed[key] = None
-            if key.startswith(_INTERNAL_KEYS):
+            if key.startswith(INTERNAL_KEY_PREFIX):
                 self.internal[key] = None
             if order.noted is not None:
                 order.noted[key] = None
@@ -447,7 +422,7 @@ class Store(Kernel):
         changed.update(dict.fromkeys(change.events))
         self.hashes.changed.update(changed)
         for key, spans in change.events.items():
-            if key.startswith(_INTERNAL_KEYS):
+            if key.startswith(INTERNAL_KEY_PREFIX):
                 self.internal[key] = None
             if not spans:
                 self.unsaved.setdefault(key, spans)  # an empty one is replaced, and never changed
@@ -462,7 +437,7 @@ class Store(Kernel):
                     self.changed_rights[parse_key(key)[2]] = None
         for replica, first, last in change.batches:
             self.batches.add(replica, first, last)
-            self._unsaved_batches[batch_record(replica, first)] = last.to_bytes(8, "big")
+            self._records.add_batch(replica, first, last)
         if change.comparison is not None or change.floor is not None:
             dead = filterfalse(self.shown, maybe_dead(change.leaves))
             self.unlogged.update(dict.fromkeys((*dead, *change.removals)))
@@ -473,7 +448,7 @@ class Store(Kernel):
             self._base = None  # so that each write is noted there
         if change.floor is not None:
             self._floor = union(self._floor, change.floor)
-            self._floor_changed = True
+            self._records.floor_changed = True
         self.version += 1
 
     def _tell(self, change: Change) -> None:
@@ -541,7 +516,7 @@ class Store(Kernel):
         return super()._join_leaves(fragment)
 
     def _forget(self, key: bytes) -> None:
-        if key not in self.extra or not self._is_brief(key):
+        if key not in self.extra or not has_compact_record(self, key):
             add(self.unsaved, key, [])  # its record on disk has to shrink, or to go
         super()._forget(key)
         if key in self.hashes.hidden:
@@ -579,12 +554,11 @@ class Store(Kernel):
                     self.history.append((replica, counter, key))
                     self._tidy(key, stable)
                     if key in self.batches and (first := self.batches.cut(key, replica, counter)):
-                        self._unsaved_batches[batch_record(replica, first)] = None
+                        self._records.delete_batch(replica, first)
             if not log:
                 self.log.pop(replica, None)
             self._floor.add_span(replica, low, last)
-            self._to_delete.append((replica, low, last))
-            self._floor_changed = True
+            self._records.delete_log_entries((replica, low, last))
             room -= last - low + 1
             if not room:
                 return True
@@ -642,7 +616,7 @@ class Store(Kernel):
     def _hidden_by_time(self, key: bytes) -> None:
         super()._hidden_by_time(key)
         self.hashes.changed[key] = self.ended[key] = None
-        if key.startswith(_INTERNAL_KEYS):
+        if key.startswith(INTERNAL_KEY_PREFIX):
             self.internal[key] = None
         self.on_change(key)
 
@@ -679,7 +653,7 @@ class Store(Kernel):
             self._tidy(key, self._floor)
             if key not in self.entries:
                 self.hashes.forget(key)
-            if key.startswith(_INTERNAL_KEYS):
+            if key.startswith(INTERNAL_KEY_PREFIX):
                 self.internal[key] = None
         if len(dropped) < len(ended):
             return False
@@ -870,7 +844,7 @@ class Store(Kernel):
     @property
     def is_unsaved(self) -> bool:
         """Whether `take_records` would give any."""
-        return bool(self.unsaved) or self._floor_changed
+        return bool(self.unsaved) or self._records.floor_changed
 
     def take_records(self, prefix: bytes = b"") -> list[Record]:
         """The changes since the last call, as records for `load` whose keys have this prefix. The
@@ -878,106 +852,26 @@ class Store(Kernel):
         """
         self.work()
         self.settle()
-        if not self.unsaved and not self._floor_changed:
-            return []
-        records: list[Record] = [(CONTEXT, self.summary())]
-        baseline = self.context.baseline
-        if self._saved_baseline is not baseline:
-            self._saved_baseline = baseline
-            records += baseline_records(baseline)
-            self._floor_changed = True  # the record of before may stand on another baseline
-        if self._floor_changed:
-            based = self._floor.baseline is baseline
-            floor = Fragment({}, self._floor, batches=self.batches.unlogged())
-            records.append((FLOOR, encode(STORE, floor, based=based)))
-        for key, slots in self.unsaved.items():
-            if slots:
-                records += event_records(slots, key)
-        if self._ranges or self.comparer.taken:
-            records += self._range_records()
-        # Last: one may have been saved just before.
-        records += event_records(self._to_delete, None)
-        records.extend(self._unsaved_batches.items())
-        records = [(prefix + name, data) for name, data in records]
-        leaf = prefix + LEAF
-        records += [(leaf + key, self._leaf_record(key)) for key in self.unsaved]
-        held = self.unsaved, self.comparer.taken
-        try:
-            self.unsaved, self._to_delete, self._floor_changed = {}, [], False
-            self._unsaved_batches, self.comparer.taken = {}, []
-            return records
-        except BaseException:  # nobody got them
-            self.unsaved, self.comparer.taken = held
-            raise
+        return self._records.take(prefix)
 
-    def _range_records(self) -> Iterator[Record]:
-        """The records of the ranges that were taken over, as long as the context lacks something of
-        theirs. They may be asked for again, until `comparer.taken` is emptied.
-        """
-        last = int.from_bytes(next(reversed(self._ranges), RANGE)[len(RANGE) :], "big")
-        if self._floor_changed and self.comparer.progress is None:  # not after each write
-            for name, known in [*self._ranges.items()]:
-                if self.context.covers(known):
-                    yield name, None
-                    del self._ranges[name]
-        for number, taken in enumerate(self.comparer.taken, last + 1):
-            if taken.entries and not self.context.covers(taken.known):
-                self._ranges[name := RANGE + number.to_bytes(8, "big")] = taken.known
-                yield name, range_record(taken)
+    # `StoreRecords` encodes leaves through this method, so tests can replace it to plant defects.
+    _leaf_record = leaf_record
 
-    def _is_brief(self, key: bytes) -> bool:
-        """Whether the record of a leaf need only have one write: ten times faster than others."""
-        entry, ahead = self.entries.get(key, ()), self.extra.get(key)
-        if len(entry) != 1 or key in self.removals:
-            return False
-        _, replica, counter, _ = entry[0]
-        return ahead is None or (type(ahead) is RangeContext and counter <= ahead.seen(replica))
-
-    def _leaf_record(self, key: bytes) -> bytes | None:
-        if self._is_brief(key):
-            return ONE + pack_small(self.entries[key][0])
-        entry, (_, ahead) = self.leaf(key, ())
-        if not entry and not ahead:
-            return None
-        marks = {key: Mark(beyond=ahead)} if ahead else {}
-        return encode(STORE, Fragment({key: entry} if entry else {}, dots(entry), marks))
+    @property
+    def _to_delete(self) -> list[Span]:
+        """The truncated dots whose records are not deleted yet. The simulator checks its size."""
+        return self._records._to_delete
 
     def discard_records(self) -> None:
         """Drop the records that `take_records` would give, for a node without a disk."""
-        self.unsaved, self._to_delete, self._floor_changed = {}, [], False
-        self._unsaved_batches, self.comparer.taken = {}, []
+        self._records.discard()
 
     @changes(answer=AT_ONCE)
     def load(self, records: Mapping[bytes, bytes], prefix: bytes = b"") -> None:
         """Load the state that an earlier run saved, in the records whose keys have this prefix.
         `CrdtError`, and nothing changes, when they are malformed.
         """
-        if prefix + BASELINE in records:
-            self._saved_baseline = read_baseline(
-                records[prefix + BASELINE], records.get(prefix + MARK, b"")
-            )
-            self.learn_baseline(self._saved_baseline)
-        saved = read_records(records, prefix, self.read)
-        draft = self._draft()
-        plan = draft._plan
-        draft.context.merge(saved.context)
-        self.internal.update(dict.fromkeys(filter(_IS_INTERNAL, saved.entries)))
-        plan.leaves = saved.entries
-        for key in dict.fromkeys(saved.removed):
-            draft._hold(key, plan.leaves.pop(key))
-        plan.extra = {key: ahead for key, ahead in saved.extra.items() if ahead}
-        plan.floor = saved.floor
-        self.hashes.changed.update(dict.fromkeys(plan.extra))
-        self._ranges = saved.ranges
-        if saved.is_ahead:
-            self.comparer.progress = Comparison()
-        self.log.update(saved.log)
-        self.unsaved.update(saved.repaired)
-        self._accept(draft)
-        self._floor_changed = False
-        self.batches.learn(saved.unclear)
-        for batch in saved.batches:
-            self.batches.add(*batch)
+        self._records.load(records, prefix)
         self.prune()
         if self.context.width > WIDE:
             self.stand_on(self.context.as_baseline())

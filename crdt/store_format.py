@@ -15,7 +15,7 @@ from .codec import FORMAT, decode, encode, require, require_ints, unpack_payload
 from .context import NO_BASELINE, Baseline, CausalContext, Dot, Span
 from .errors import CrdtError
 from .fragment import NOTHING, Entry, Fragment, Payload, is_seen, union
-from .keys import close, decode_key, split
+from .keys import close, decode_key, encode_key, escape, split
 from .paths import check, leaf_type, walk
 from .range_sync import RangeContext
 from .replicated import Replicated
@@ -27,6 +27,9 @@ STORE = 0
 
 INTERNAL = "\0coterie "
 """The beginning of the names under which a node keeps what is not for its users."""
+
+INTERNAL_KEY_PREFIX = escape(encode_key(INTERNAL))
+"""The prefix of every key that belongs to an internal name."""
 
 FRAGMENT_EVENTS_MAX = 2**20
 """The greatest number of events that a message may close. Each becomes an entry of the receiver's

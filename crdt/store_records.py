@@ -1,0 +1,186 @@
+"""Builds the disk records of a store, and restores a store from them.
+
+`store_format.py` defines how each record is encoded. This module decides which records to write or
+delete, and tracks what has changed since the last save. The one exception is `Store.unsaved`, which
+stays in the store because every write updates it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from operator import methodcaller
+from typing import TYPE_CHECKING
+
+from .codec import encode, pack_small
+from .context import NO_BASELINE, CausalContext, Span
+from .fragment import Fragment, Mark, dots
+from .range_sync import Comparison, RangeContext
+from .store_format import (
+    BASELINE,
+    CONTEXT,
+    FLOOR,
+    INTERNAL_KEY_PREFIX,
+    LEAF,
+    MARK,
+    ONE,
+    RANGE,
+    STORE,
+    Record,
+    baseline_records,
+    batch_record,
+    event_records,
+    range_record,
+    read_baseline,
+    read_records,
+)
+
+if TYPE_CHECKING:
+    from .store import Store
+
+_is_internal_key = methodcaller("startswith", INTERNAL_KEY_PREFIX)
+
+
+class StoreRecords:
+    """Tracks how a store differs from its saved state, and produces the records that update it."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.floor_changed = False
+        """Whether the log's low-water mark has moved since the last save."""
+        self._to_delete: list[Span] = []
+        """Dots that were truncated from the log and whose records must be deleted."""
+        self._unsaved_batches: dict[bytes, bytes | None] = {}
+        """Pending batch records by record key. None deletes the record."""
+        self._ranges: dict[bytes, CausalContext] = {}
+        """The contexts of the range records on disk, by record key."""
+        self._saved_baseline = NO_BASELINE
+
+    def add_batch(self, replica: str, first: int, last: int) -> None:
+        """Schedule a record for the batch that consists of `replica`'s dots `first` to `last`."""
+        self._unsaved_batches[batch_record(replica, first)] = last.to_bytes(8, "big")
+
+    def delete_batch(self, replica: str, first: int) -> None:
+        """Schedule the deletion of the record of `replica`'s batch that starts at `first`."""
+        self._unsaved_batches[batch_record(replica, first)] = None
+
+    def delete_log_entries(self, span: Span) -> None:
+        """Schedule the deletion of the log records for the truncated dots in `span`."""
+        self._to_delete.append(span)
+        self.floor_changed = True
+
+    def take(self, prefix: bytes) -> list[Record]:
+        """Return the pending records with `prefix` before each key, and mark them as saved."""
+        store = self._store
+        if not store.unsaved and not self.floor_changed:
+            return []
+        records: list[Record] = [(CONTEXT, store.summary())]
+        baseline = store.context.baseline
+        if self._saved_baseline is not baseline:
+            self._saved_baseline = baseline
+            records += baseline_records(baseline)
+            # The saved low-water mark may be encoded relative to the previous baseline.
+            self.floor_changed = True
+        if self.floor_changed:
+            based = store._floor.baseline is baseline
+            floor = Fragment({}, store._floor, batches=store.batches.unlogged())
+            records.append((FLOOR, encode(STORE, floor, based=based)))
+        for key, spans in store.unsaved.items():
+            if spans:
+                records += event_records(spans, key)
+        if self._ranges or store.comparer.taken:
+            records += self._range_records()
+        # Deletions follow insertions, because a dot can be logged and truncated between two saves.
+        records += event_records(self._to_delete, None)
+        records.extend(self._unsaved_batches.items())
+        records = [(prefix + name, data) for name, data in records]
+        leaf_prefix = prefix + LEAF
+        records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.unsaved]
+        pending = store.unsaved, store.comparer.taken
+        try:
+            store.unsaved, self._to_delete, self.floor_changed = {}, [], False
+            self._unsaved_batches, store.comparer.taken = {}, []
+            return records
+        except BaseException:
+            # The caller did not receive the records, so the next call must produce them again.
+            store.unsaved, store.comparer.taken = pending
+            raise
+
+    def _range_records(self) -> Iterator[Record]:
+        """Yield records for newly adopted key ranges, and deletions for obsolete range records.
+
+        A range needs a record only until the store's context covers the range's context. This
+        method is safe to repeat until `comparer.taken` is cleared.
+        """
+        context, range_merger = self._store.context, self._store.comparer
+        last = int.from_bytes(next(reversed(self._ranges), RANGE)[len(RANGE) :], "big")
+        # Look for obsolete records only when the low-water mark moves, not after every write.
+        if self.floor_changed and range_merger.progress is None:
+            for name, known in [*self._ranges.items()]:
+                if context.covers(known):
+                    yield name, None
+                    del self._ranges[name]
+        for number, adopted in enumerate(range_merger.taken, last + 1):
+            if adopted.entries and not context.covers(adopted.known):
+                self._ranges[name := RANGE + number.to_bytes(8, "big")] = adopted.known
+                yield name, range_record(adopted)
+
+    def discard(self) -> None:
+        """Drop the pending records without building them."""
+        store = self._store
+        store.unsaved, self._to_delete, self.floor_changed = {}, [], False
+        self._unsaved_batches, store.comparer.taken = {}, []
+
+    def load(self, records: Mapping[bytes, bytes], prefix: bytes) -> None:
+        """Restore the store from the `records` whose keys start with `prefix`."""
+        store = self._store
+        # The other records may be encoded relative to the baseline, so read it first.
+        if prefix + BASELINE in records:
+            self._saved_baseline = read_baseline(
+                records[prefix + BASELINE], records.get(prefix + MARK, b"")
+            )
+            store.learn_baseline(self._saved_baseline)
+        saved = read_records(records, prefix, store.read)
+        draft = store._draft()
+        plan = draft._plan
+        draft.context.merge(saved.context)
+        store.internal.update(dict.fromkeys(filter(_is_internal_key, saved.entries)))
+        plan.leaves = saved.entries
+        for key in dict.fromkeys(saved.removed):
+            draft._hold(key, plan.leaves.pop(key))
+        plan.extra = {key: ahead for key, ahead in saved.extra.items() if ahead}
+        plan.floor = saved.floor
+        store.hashes.changed.update(dict.fromkeys(plan.extra))
+        self._ranges = saved.ranges
+        if saved.is_ahead:
+            store.comparer.progress = Comparison()
+        store.log.update(saved.log)
+        store.unsaved.update(saved.repaired)
+        store._accept(draft)
+        # Applying the plan flagged the low-water mark as changed, but it came from the disk.
+        self.floor_changed = False
+        store.batches.learn(saved.unclear)
+        for batch in saved.batches:
+            store.batches.add(*batch)
+
+
+def has_compact_record(store: Store, key: bytes) -> bool:
+    """Return whether the leaf at `key` can be saved as a single write without a context.
+
+    Such a record is about ten times faster to process than an encoded fragment.
+    """
+    entry, ahead = store.entries.get(key, ()), store.extra.get(key)
+    if len(entry) != 1 or key in store.removals:
+        return False
+    _, replica, counter, _ = entry[0]
+    return ahead is None or (type(ahead) is RangeContext and counter <= ahead.seen(replica))
+
+
+def leaf_record(store: Store, key: bytes) -> bytes | None:
+    """Encode the leaf at `key` as a record, or return None if its record should be deleted."""
+    if has_compact_record(store, key):
+        return ONE + pack_small(store.entries[key][0])
+    entry, (_, ahead) = store.leaf(key, ())
+    if not entry and not ahead:
+        return None
+    marks = {key: Mark(beyond=ahead)} if ahead else {}
+    return encode(STORE, Fragment({key: entry} if entry else {}, dots(entry), marks))
