@@ -1,1 +1,1 @@
-"""The command `coterie`."""
+"""The `coterie` command-line interface."""

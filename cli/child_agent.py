@@ -1,9 +1,10 @@
-"""`coterie agent` for a program that starts agents and must not leave them behind.
+"""Runs `coterie agent` as a child process that shuts down when its parent exits.
 
     python -m coterie.cli.child_agent --name a …
 
-Its stdin is a pipe that the program holds open. When the program has ended, in whatever way, the
-agent leaves. To let it go on instead, the program writes a byte into the pipe.
+The parent holds the write end of a pipe that is connected to the agent's stdin. However the parent
+exits, the pipe closes and the agent leaves the cluster. To let the agent keep running instead, the
+parent writes one byte to the pipe.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ import threading
 from coterie.cli.command import main
 
 
-def watch() -> None:
-    """Wait for a byte or the end of stdin, and at its end do what SIGTERM does."""
+def watch_parent() -> None:
+    """Send SIGTERM to this process if stdin reaches end of file before a byte arrives."""
     if not os.read(0, 1):
         os.kill(os.getpid(), signal.SIGTERM)
 
 
 if __name__ == "__main__":
-    threading.Thread(target=watch, name="tether", daemon=True).start()
+    threading.Thread(target=watch_parent, name="tether", daemon=True).start()
     sys.exit(main(["agent", *sys.argv[1:]]))

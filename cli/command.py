@@ -1,8 +1,15 @@
-"""The command ``coterie``: its parser, its errors and its exit codes.
+"""Entry point of the `coterie` command: parses arguments and maps errors to exit codes.
 
-0 done; 1 the thing asked about is false, absent or failed; 2 bad usage; 3 agent not reachable.
-Data goes to stdout, everything else to stderr, an error in one line. Verbs of other packages are
-found through the entry-point group ``coterie.verbs``; a package is imported only for its own verb.
+Exit codes:
+
+* 0: success.
+* 1: the operation failed, the item does not exist, or the condition is false.
+* 2: invalid usage or configuration.
+* 3: the agent is unreachable.
+
+Data goes to stdout and everything else goes to stderr. Each error is a single line. Other packages
+add subcommands through the `coterie.verbs` entry-point group, and a package is imported only when
+its subcommand runs.
 """
 
 from __future__ import annotations
@@ -16,141 +23,159 @@ from collections.abc import Iterator, Sequence
 from coterie import __version__
 from coterie.agent.client import AgentProblemError, AgentUnreachableError
 from coterie.cli import output
-from coterie.cli.output import complain, drop_output, refused
+from coterie.cli.output import describe_os_error, drop_output, print_error
+from coterie.cli.subcommands.argparse_internals import options_by_flag
 from coterie.cli.subcommands.common import UsageError
-from coterie.cli.subcommands.parser import USAGE, WELCOME, meant, parser, words_of
+from coterie.cli.subcommands.parser import (
+    EXIT_USAGE,
+    WELCOME,
+    build_parser,
+    did_you_mean,
+    skip_global_options,
+)
 from coterie.node.errors import ConfigError, DiskError, NodeError, NotYetError
 
-DONE, FAILED, UNREACHABLE = 0, 1, 3
+EXIT_OK, EXIT_FAILURE, EXIT_UNREACHABLE = 0, 1, 3
 
-VARIABLES = ("COTERIE_AGENT", "COTERIE_TOKEN")
-"""The variables that the command itself reads."""
+CLI_VARIABLES = ("COTERIE_AGENT", "COTERIE_TOKEN")
+"""The environment variables that the CLI itself reads."""
 
-NO_REMEDY = ("all", "test", "dev")
-"""Extras that have packages of others."""
+AGGREGATE_EXTRAS = ("all", "test", "dev")
+"""Extras that bundle the packages of other extras, and are therefore never suggested."""
 
 DISTRIBUTIONS = {"dns": "dnspython", "google": "protobuf", "opentelemetry": "opentelemetry-sdk"}
-"""Packages of extras that are imported under another name than they are installed."""
+"""Distribution names of optional dependencies, by import name, where the two differ."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command line and return its exit code."""
+    """Run the command line `argv` (default: `sys.argv[1:]`) and return the exit code."""
     arguments = sys.argv[1:] if argv is None else list(argv)
     if not arguments:
         print(WELCOME, end="")
-        return DONE
+        return EXIT_OK
     try:
         args = parse(arguments)
-        output.when = args.color or output.WHEN[0]
-        for sentence in misspelled():
-            complain(sentence)
+        output.color_mode = args.color or output.COLOR_MODES[0]
+        for warning in misspelled_variable_warnings():
+            print_error(warning)
         code: int = args.run(args)
-        if sys.stdout is not None:  # it was closed, as by `>&-`
+        # sys.stdout is None if the process was started with stdout closed (`>&-`).
+        if sys.stdout is not None:
             sys.stdout.flush()
         return code
-    except BrokenPipeError:  # as in `coterie members | head -1`: no error
+    except BrokenPipeError:
+        # The reader exited early, as in `coterie members | head -1`, which is not an error.
         drop_output()
-        return DONE
+        return EXIT_OK
     except OSError as error:
         drop_output()
-        complain(refused(error))
-        return FAILED
+        print_error(describe_os_error(error))
+        return EXIT_FAILURE
     except KeyboardInterrupt:
         return 130
     except UnicodeError as error:
-        why = getattr(error, "reason", str(error))
-        complain(f"there is text that cannot be encoded ({why}); try: UTF-8")
-        return USAGE
-    except DiskError:  # the disk has logged it
-        return FAILED
+        reason = getattr(error, "reason", str(error))
+        print_error(f"cannot encode text ({reason}); try: use UTF-8")
+        return EXIT_USAGE
+    except DiskError:
+        # The storage layer has already logged the error.
+        return EXIT_FAILURE
     except NodeError as error:
-        asked = isinstance(error, AgentProblemError) and error.status == 401
-        hint = "; try: --token-file FILE, or COTERIE_TOKEN" if asked else ""
-        complain(f"{error}{hint}")
+        is_unauthorized = isinstance(error, AgentProblemError) and error.status == 401
+        hint = "; try: pass --token-file FILE or set COTERIE_TOKEN" if is_unauthorized else ""
+        print_error(f"{error}{hint}")
         return exit_code(error)
     except ModuleNotFoundError as error:
-        return missing(error)
+        return report_missing_module(error)
 
 
-def misspelled() -> Iterator[str]:
-    """What to say of variables that look like one of the command and are none. Those that look like
-    a setting of an agent are its own affair.
+def misspelled_variable_warnings() -> Iterator[str]:
+    """Yield a warning for each environment variable that resembles one of `CLI_VARIABLES`.
+
+    Misspelled agent settings are not reported here, because the agent reports them itself.
     """
     for variable in os.environ:
-        if variable.startswith("COTERIE_") and variable not in VARIABLES:
-            near = meant(variable, VARIABLES, 0.9)
-            if near:
-                yield f"{variable} has no effect{near}"
+        if variable.startswith("COTERIE_") and variable not in CLI_VARIABLES:
+            hint = did_you_mean(variable, CLI_VARIABLES, 0.9)
+            if hint:
+                yield f"{variable} has no effect{hint}"
 
 
 def exit_code(error: NodeError) -> int:
-    """The exit code for an error; the module's docstring lists them."""
+    """Return the exit code for `error`, as listed in the module docstring."""
     if isinstance(error, AgentUnreachableError):
-        return UNREACHABLE
-    if isinstance(error, NotYetError):  # systemd does not start an agent again after a 2
-        return FAILED
+        return EXIT_UNREACHABLE
+    # This error is temporary, and systemd does not restart an agent that exits with code 2.
+    if isinstance(error, NotYetError):
+        return EXIT_FAILURE
     if isinstance(error, UsageError | ConfigError):
-        return USAGE
+        return EXIT_USAGE
     if isinstance(error, AgentProblemError) and error.status == 400:
-        return USAGE
-    return FAILED
+        return EXIT_USAGE
+    return EXIT_FAILURE
 
 
-def missing(error: ModuleNotFoundError) -> int:
-    """Say which extra a verb needs. A module of coterie itself that is missing is a bug, and raised
-    again.
+def report_missing_module(error: ModuleNotFoundError) -> int:
+    """Print how to install the missing module, and return the exit code.
+
+    Re-raises `error` if the module belongs to coterie itself, because that indicates a bug.
     """
     if error.name == "coterie.bench":
-        complain("the benchmarks come with the repository; try: make bench")
-        return FAILED
+        print_error("benchmarks need a clone of the repository; try: run `make bench` there")
+        return EXIT_FAILURE
     package = (error.name or "coterie").partition(".")[0]
     if package == "coterie":
         raise error
-    extra = extra_with(package)
+    extra = find_extra(package)
     if extra is None:
-        what, remedy = "coterie is only partly installed", "pip install --force-reinstall coterie"
+        what = "coterie is only partly installed"
+        remedy = "run `pip install --force-reinstall coterie`"
     else:
-        what = f"this verb needs the extra {extra!r}"
-        remedy = f"pip install 'coterie[{extra}]'"
-    complain(f"{what} ({package} is not installed); try: {remedy}")
-    return FAILED
+        what = f"this subcommand needs the extra {extra!r}"
+        remedy = f"run `pip install 'coterie[{extra}]'`"
+    print_error(f"{what} ({package} is not installed); try: {remedy}")
+    return EXIT_FAILURE
 
 
-def extra_with(package: str) -> str | None:
-    """The extra for users that installs a package; None if it comes with coterie, or with one of
-    its dependencies.
-    """
+def find_extra(package: str) -> str | None:
+    """Return the extra that installs `package`, or None if `package` is not in any extra."""
     from importlib.metadata import requires
 
     distribution = DISTRIBUTIONS.get(package, package.replace("_", "-"))
     for line in requires("coterie") or ():
         name, _, marker = line.partition(";")
         extra = marker.replace("'", '"').partition('extra == "')[2].partition('"')[0]
-        if extra and extra not in NO_REMEDY and re.split(r"[^\w.-]", name)[0] == distribution:
+        if (
+            extra
+            and extra not in AGGREGATE_EXTRAS
+            and re.split(r"[^\w.-]", name)[0] == distribution
+        ):
             return extra
     return None
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    """Parse a command line. The options of `add_options` may also stand before the verb, as with
-    kubectl or redis-cli; those after it count.
+    """Parse a command line.
+
+    As with kubectl and redis-cli, the global options (see `add_options`) may also appear before the
+    subcommand. If an option appears in both places, the one after the subcommand wins.
     """
-    words = [*words_of(arguments)]
+    words = [*skip_global_options(arguments)]
     options = arguments[: len(arguments) - len(words)]
     if words[:1] == ["version"] or {"-V", "--version"} & {*options}:
         return argparse.Namespace(run=run_version, color=None)
-    if {"-h", "--help"} & {*options}:  # as in `coterie --help members`
+    # Treat `coterie --help members` the same as `coterie help members`.
+    if {"-h", "--help"} & {*options}:
         words = ["help", *words]
     if words[:1] == ["help"]:
         arguments = words = [*words[1:], "--help"]
-    top = parser(words[0] if words else "")
-    for option in options:  # its value would be taken for the verb
-        if (
-            option[:2] == "--" != option
-            and option.partition("=")[0] not in top._option_string_actions
-        ):
-            top.refuse([option])
-    args = top.parse_args(arguments)
+    root = build_parser(words[0] if words else "")
+    # Reject unknown options now, or argparse would mistake their values for the subcommand.
+    for option in options:
+        if option[:2] == "--" != option and option.partition("=")[0] not in options_by_flag(root):
+            root.reject_unknown([option])
+    args = root.parse_args(arguments)
+    # Apply the subcommand's defaults last, so that they do not override global options.
     for name, value in getattr(args, "defaults", {}).items():
         if getattr(args, name) is None:
             setattr(args, name, value)
@@ -159,7 +184,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 def run_version(_: argparse.Namespace) -> int:
     print(f"coterie {__version__}")
-    return DONE
+    return EXIT_OK
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Printing: answers as JSON or as a table, and errors; with colours where a person reads them."""
+"""Prints results as JSON or tables, and errors as single lines, with color on terminals."""
 
 from __future__ import annotations
 
@@ -30,52 +30,60 @@ COLORS = {
     "ERROR": RED,
     "CRITICAL": RED,
 }
-"""The colour of a word that begins a line, or that is in the column STATE."""
+"""ANSI color codes for the first word of an event line and for the cells of a STATE column."""
 
-BRIEF_MAX = 60
-"""The characters that a line of 80 has beside the name of a verb."""
+MAX_HELP_SUMMARY_CHARS = 60
+"""The width that remains next to a subcommand's name in 80-column help."""
 
-WHEN = ("auto", "always", "never")
-when = WHEN[0]
-"""What `--color` says; `main` sets it."""
+COLOR_MODES = ("auto", "always", "never")
+color_mode = COLOR_MODES[0]
+"""The value of `--color`, set by `main`."""
 
 
 def has_color(stream: TextIO | None) -> bool:
-    """Whether colours are wanted in what this stream shows: in a terminal, unless `NO_COLOR` is set
-    or the terminal has none. `--color` outranks both.
+    """Return whether output to `stream` should be colored.
+
+    By default, color is used on a terminal that supports it, unless `NO_COLOR` is set. The
+    `--color` option overrides both conditions.
     """
-    if when != "auto":
-        return when == "always"
-    has_some = os.environ.get("TERM", "dumb") != "dumb"
-    return is_terminal(stream) and has_some and not os.environ.get("NO_COLOR")
+    if color_mode != "auto":
+        return color_mode == "always"
+    supports_color = os.environ.get("TERM", "dumb") != "dumb"
+    return is_terminal(stream) and supports_color and not os.environ.get("NO_COLOR")
 
 
 def is_terminal(stream: TextIO | None) -> bool:
-    """Whether a person reads this stream. It is None when the process was started without it."""
+    """Return whether `stream` is a terminal. A stream that was closed at startup is None."""
     return stream is not None and stream.isatty()
 
 
 def colored(word: str, color: int | None, stream: TextIO | None = None) -> str:
-    """The word in this colour, if the stream (stdout unless given) has colours."""
+    """Wrap `word` in the ANSI code `color` if color is enabled for `stream` (default: stdout)."""
     if color is None or not has_color(stream or sys.stdout):
         return word
     return f"\x1b[{color}m{word}\x1b[0m"
 
 
-def complain(message: str) -> None:
-    if sys.stderr is not None:  # `print` would take stdout instead
+def print_error(message: str) -> None:
+    """Print `message` to stderr as one line with the prefix `coterie:`."""
+    # With file=None, `print` would write to stdout.
+    if sys.stderr is not None:
         prefix = colored("coterie:", RED, sys.stderr)
         print(prefix, printable(message), file=sys.stderr)
 
 
 def drop_output() -> None:
-    """Point stdout at nothing, so that the interpreter's own flush at its end does not fail too."""
+    """Redirect stdout to /dev/null, so that the interpreter's flush at exit cannot fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 @contextmanager
-def whole_output(what: str) -> Iterator[None]:
-    """For data that is worth nothing in part: it is an error when its reader ends too early."""
+def require_complete_output(description: str) -> Iterator[None]:
+    """Raise `NodeError` if stdout is closed before the block has written everything.
+
+    A broken pipe is normally ignored, but a truncated backup or export is useless. `description`
+    names the output in the error message.
+    """
     try:
         if sys.stdout is None:
             raise BrokenPipeError
@@ -84,30 +92,30 @@ def whole_output(what: str) -> Iterator[None]:
     except BrokenPipeError:
         if sys.stdout is not None:
             drop_output()
-        raise NodeError(f"{what} is not whole: its reader has ended too early") from None
+        raise NodeError(f"{description} is incomplete: stdout was closed early") from None
 
 
-def refused(error: OSError) -> str:
-    """What the system does not do, and why."""
-    where = f" {error.filename}" if error.filename else ""
-    return f"the system refuses{where} ({error.strerror or error})"
+def describe_os_error(error: OSError) -> str:
+    """Return a one-line message for `error`, including the file name if there is one."""
+    where = f" on {error.filename}" if error.filename else ""
+    return f"operating system error{where} ({error.strerror or error})"
 
 
 def encoding() -> str:
-    """That of stdout, which follows the locale."""
+    """Return the encoding of stdout, which depends on the locale."""
     return getattr(sys.stdout, "encoding", None) or "utf-8"
 
 
 def printable(text: str) -> str:
-    """Text for a person: on one line, with control characters escaped, and those that this locale
-    does not have.
-    """
+    """Escape newlines, control characters, and characters that stdout cannot encode."""
     return plain.printable(text).encode(encoding(), "backslashreplace").decode(encoding())
 
 
-def json_text(content: Any) -> str:
-    """JSON on one line. Programs read it as UTF-8, so it is ASCII in other locales; and where it
-    has half a character.
+def format_json(content: Any) -> str:
+    """Serialize `content` as one line of JSON.
+
+    Consumers decode JSON as UTF-8, so non-ASCII characters are escaped if stdout has a different
+    encoding or if the text contains a lone surrogate.
     """
     text = json.dumps(content, ensure_ascii=False)
     try:
@@ -118,13 +126,14 @@ def json_text(content: Any) -> str:
 
 
 def print_json(content: Any) -> None:
-    """Print the object of the HTTP API, on one line."""
-    print(json_text(content), flush=True)
+    """Print `content` as one line of JSON, and flush stdout."""
+    print(format_json(content), flush=True)
 
 
 def print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print columns as wide as their widest cell, without decoration, for `cut` and `sort`. The
-    words of a column STATE have colours in a terminal.
+    """Print aligned columns without borders, so that `cut` and `sort` can process them.
+
+    The cells of a STATE column are colored when color is enabled.
     """
     lines = [list(header), *([printable(cell) for cell in row] for row in rows)]
     widths = [max(len(cell) for cell in column) for column in zip(*lines, strict=True)]
@@ -136,22 +145,23 @@ def print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
         print("  ".join(cells).rstrip())
 
 
-def brief(text: str | None) -> str:
-    """The beginning of a help text, for a list with one line each."""
-    for end in " (", ";", ":":
-        if text and len(text) > BRIEF_MAX:
-            text = text.partition(end)[0]
+def shorten_help(text: str | None) -> str:
+    """Shorten help text to one line by cutting it at a parenthesis, semicolon or colon."""
+    for separator in " (", ";", ":":
+        if text and len(text) > MAX_HELP_SUMMARY_CHARS:
+            text = text.partition(separator)[0]
     return text or ""
 
 
-def value_text(value: Any) -> str:
-    """A value in a table: JSON, so that ``"1"`` and ``1`` differ."""
-    return json_text(value)
+def format_value(value: Any) -> str:
+    """Format a value for a table cell as JSON, so that `"1"` and `1` look different."""
+    return format_json(value)
 
 
 def rows_of(name: str, value: Any, depth: int = 2) -> Iterator[tuple[str, str]]:
-    """A value for a table of names and values: an object has a row for each of its parts, down to
-    so many levels, and so has a list of objects. What is empty has none there.
+    """Flatten `value` into (dotted name, formatted value) rows, up to `depth` levels deep.
+
+    A list of objects is numbered from 1. Nested objects and lists that are empty are omitted.
     """
     if isinstance(value, list) and value and isinstance(value[0], Mapping):
         value = dict(enumerate(value, 1))
@@ -160,10 +170,10 @@ def rows_of(name: str, value: Any, depth: int = 2) -> Iterator[tuple[str, str]]:
             if not isinstance(part, Mapping | list) or part:
                 yield from rows_of(f"{name}.{key}", part, depth - 1)
     else:
-        yield name, value_text(value)
+        yield name, format_value(value)
 
 
-def natural(name: str) -> list[tuple[bool, int, str]]:
-    """The key that sorts ``web-2`` before ``web-10``."""
+def natural_sort_key(name: str) -> list[tuple[bool, int, str]]:
+    """Return a key that sorts `web-2` before `web-10`."""
     parts = re.split(r"([0-9]+)", name)
     return [(part.isdecimal(), int(part) if part.isdecimal() else 0, part) for part in parts]

@@ -1,6 +1,7 @@
-"""``coterie demo``: a real cluster on this machine, with a crash, a restart and a partition.
+"""`coterie demo`: runs a real cluster on this host through a crash, a restart and a partition.
 
-`story` has the steps, `cluster` the processes, `workload` the data, `screen` the output.
+`scenario` has the steps and their output, `cluster` manages the agent processes, and `workload`
+writes and checks the data.
 """
 
 from coterie.cli.demo.scenario import run

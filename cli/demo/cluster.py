@@ -1,4 +1,4 @@
-"""The agents of the demo: real processes on free loopback ports, in a directory of their own."""
+"""Runs the demo's agents as real processes, on free loopback ports and in a temporary directory."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ from coterie.node.errors import NodeError
 from coterie.node.key_derivation import new_secret
 
 READY = re.compile(r" ready: name=\S+ gossip=(\S+) http=(\S+)$", re.MULTILINE)
-LEAVE_SECONDS_MAX = 6.0
-"""Seconds after which agents that still leave are killed; leaving is bounded to less."""
+SHUTDOWN_TIMEOUT_SECONDS = 6.0
+"""How long to wait for agents to exit before killing them. A graceful leave takes less time."""
 
 
 def started(log: BinaryIO, *options: str) -> subprocess.Popen[bytes]:
-    """An agent with these options and no others. It leaves when this process has ended: its stdin
-    is a pipe (see `cli/child_agent.py`).
+    """Start an agent with `options`, ignoring any `COTERIE_*` environment variables.
+
+    The agent shuts down when this process exits (see `cli/child_agent.py`).
     """
     return subprocess.Popen(
         [sys.executable, "-P", "-m", "coterie.cli.child_agent", *options],
@@ -35,7 +36,8 @@ def started(log: BinaryIO, *options: str) -> subprocess.Popen[bytes]:
         stdout=log,
         stderr=log,
         env={key: text for key, text in os.environ.items() if not key.startswith("COTERIE_")},
-        start_new_session=True,  # a Ctrl-C is for this process, which then ends its agents
+        # Keep Ctrl-C from reaching the agents directly; this process shuts them down.
+        start_new_session=True,
     )
 
 
@@ -45,7 +47,7 @@ class DemoError(NodeError):
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The cluster as one agent sees it."""
+    """The state of the cluster as reported by one agent."""
 
     states: Mapping[str, str]
     digest: str
@@ -53,7 +55,11 @@ class View:
 
 
 class Agent:
-    """One agent process. ``client`` is for writes; `view` uses a connection of its own."""
+    """An agent process.
+
+    `client` is for callers. `view` uses a separate connection, so it can poll while another thread
+    writes.
+    """
 
     def __init__(self, name: str, directory: Path) -> None:
         self.name = name
@@ -62,7 +68,7 @@ class Agent:
         self.gossip = ""
         self.http = ""
         self.client = Client()
-        self._watcher = Client()
+        self._view_client = Client()
         self._process: subprocess.Popen[bytes] | None = None
         self._log_start = 0
 
@@ -71,7 +77,9 @@ class Agent:
         return None if self._process is None else self._process.pid
 
     def start(self, join: Sequence[str]) -> None:
-        """Start the process, on the ports that it had before, if any."""
+        """Start the process and join through the addresses in `join`. A restart reuses the
+        ports.
+        """
         options = ["--name", self.name, "--profile", "local", "--fault-injection"]
         options += ["--bind", self.gossip or "127.0.0.1:0"]
         options += ["--http", self.http.removeprefix("http://") or "127.0.0.1:0"]
@@ -83,75 +91,80 @@ class Agent:
             self._process = started(log, *options)
 
     def is_ready(self) -> bool:
-        """Whether it has logged its addresses. `DemoError` when it ended instead."""
+        """Return whether the agent has logged its `ready:` line, and record its addresses if so.
+
+        Raises:
+            DemoError: The process exited before it became ready.
+        """
         text = self.log.read_bytes()[self._log_start :].decode(errors="replace")
-        found = READY.search(text)
-        if found is None:
+        match = READY.search(text)
+        if match is None:
             if self.exit_code() is not None:
                 raise DemoError(f"{self.name} did not start", why=text.strip().rpartition("\n")[2])
             return False
-        self._hang_up()
-        self.gossip, self.http = found[1], found[2]
-        self.client, self._watcher = Client(self.http), Client(self.http)
+        self._close_clients()
+        self.gossip, self.http = match[1], match[2]
+        self.client, self._view_client = Client(self.http), Client(self.http)
         return True
 
-    def _hang_up(self) -> None:
+    def _close_clients(self) -> None:
         self.client.close()
-        self._watcher.close()
+        self._view_client.close()
 
     def view(self) -> View | None:
-        """The cluster as this agent sees it; None while it cannot be reached."""
+        """Return this agent's view of the cluster, or None if the agent is unreachable."""
         if self._process is None:
             return None
         try:
-            members = self._watcher.get("v1", "members")["members"]
-            status = self._watcher.get("v1", "status")
+            members = self._view_client.get("v1", "members")["members"]
+            status = self._view_client.get("v1", "status")
         except (AgentUnreachableError, AgentProblemError):
             return None
         states = {member["name"]: member["state"] for member in members}
         return View(states, status["digest"], status["statistics"])
 
     def kill(self) -> None:
-        """Kill the process with SIGKILL, so that it cannot leave."""
-        self._hang_up()
+        """Kill the process with SIGKILL, which simulates a crash."""
+        self._close_clients()
         if self._process is not None:
             self._process.kill()
             self._process.wait()
-            self._ended()
+            self._forget_process()
 
     def end(self) -> None:
-        """Send SIGTERM, at which an agent leaves and ends."""
+        """Send SIGTERM, which makes the agent leave the cluster and exit."""
         if self._process is not None and self._process.poll() is None:
             self._process.terminate()
 
     def release(self) -> None:
-        """Let it outlive this process."""
+        """Let the agent keep running after this process exits."""
         if self._process is not None and self._process.stdin is not None:
-            with suppress(BrokenPipeError):  # it has ended
+            # The pipe is broken if the agent has already exited.
+            with suppress(BrokenPipeError):
                 self._process.stdin.write(b"\n")
                 self._process.stdin.flush()
 
     def exit_code(self) -> int | None:
-        """The exit code; None while it runs."""
+        """Return the exit code, or None if the process is running or was stopped by this object."""
         return None if self._process is None else self._process.poll()
 
     def wait(self, seconds: float) -> None:
-        """Wait for its end, for that many seconds at most."""
+        """Wait up to `seconds` seconds for the process to exit."""
         if self._process is not None:
             try:
                 self._process.wait(max(0.0, seconds))
             except subprocess.TimeoutExpired:
                 return
-            self._ended()
+            self._forget_process()
 
-    def _ended(self) -> None:
+    def _forget_process(self) -> None:
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
         self._process = None
 
 
 class Cluster:
-    """All agents, and the directory with their secret, their data and their logs."""
+    """A group of agents and the temporary directory that holds their secret, data and logs."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="coterie-demo-"))
@@ -163,33 +176,33 @@ class Cluster:
     def views(self) -> dict[str, View | None]:
         return {agent.name: agent.view() for agent in self.agents}
 
-    def deaths(self) -> str:
-        """The agents that ended by themselves, as text."""
+    def describe_exits(self) -> str:
+        """Describe the agents that exited unexpectedly, or return "" if there are none."""
         codes = {agent.name: agent.exit_code() for agent in self.agents}
-        dead = [f"{name} ended with {code}" for name, code in codes.items() if code is not None]
-        return ", ".join(dead)
+        exits = [f"{name} exited with {code}" for name, code in codes.items() if code is not None]
+        return ", ".join(exits)
 
-    def cut(self, group: Collection[Agent]) -> None:
-        """Partition the cluster into the group and the rest: both sides ignore each other."""
+    def partition(self, group: Collection[Agent]) -> None:
+        """Partition the cluster, so that `group` and the remaining agents ignore each other."""
         others = [agent for agent in self.agents if agent not in group]
-        for side, far in (group, others), (others, group):
+        for side, opposite in (group, others), (others, group):
             for agent in side:
-                block(agent, far)
+                block(agent, opposite)
 
     def heal(self) -> None:
         for agent in self.agents:
             block(agent, [])
 
     def release(self) -> None:
-        """Let all agents outlive this process."""
+        """Let all agents keep running after this process exits."""
         for agent in self.agents:
             agent.release()
 
     def close(self, *, keep_logs: bool) -> None:
-        """Make all agents leave, and remove their directory."""
+        """Shut down all agents, and remove the directory unless `keep_logs` is set."""
         for agent in self.agents:
             agent.end()
-        deadline = time.monotonic() + LEAVE_SECONDS_MAX
+        deadline = time.monotonic() + SHUTDOWN_TIMEOUT_SECONDS
         for agent in self.agents:
             agent.wait(deadline - time.monotonic())
             agent.kill()
@@ -197,8 +210,10 @@ class Cluster:
             shutil.rmtree(self.directory, ignore_errors=True)
 
     def kill(self) -> None:
-        """Kill all agents, and remove their directory. A signal handler can call this: `Popen` has
-        a lock, which the interrupted code may hold.
+        """Kill all agents and remove the directory.
+
+        This is safe to call from a signal handler. It bypasses `Popen`, whose lock may be held by
+        the interrupted code.
         """
         pids = [agent.pid for agent in self.agents if agent.pid is not None]
         for pid in pids:
@@ -211,6 +226,6 @@ class Cluster:
 
 
 def block(agent: Agent, others: Collection[Agent]) -> None:
-    """Make an agent ignore these others, and no more than these."""
+    """Make `agent` drop traffic from `others`, replacing its previous block list."""
     addresses = ", ".join(f'"{other.gossip}"' for other in others)
     agent.client.request("PUT", "v1", "faults", body=f'{{"block": [{addresses}]}}')

@@ -1,7 +1,7 @@
-"""The steps of the demo, in order, and their checks.
+"""The steps of the demo, their checks, and the progress display.
 
-The demo asks the agents over HTTP alone, as any user would, and believes only their answers. Data
-that differs from the expectation is a `DemoError`, and so is a step that takes too long.
+The demo uses only the agents' HTTP API, as any client would. It raises `DemoError` if the data
+differs from the expected result or if the run takes too long.
 """
 
 from __future__ import annotations
@@ -27,26 +27,30 @@ from coterie.cli.demo import workload
 from coterie.cli.demo.cluster import Agent, Cluster, DemoError, View
 from coterie.node.errors import NodeError
 
-NAMES = ("n1", "n2", "n3", "n4", "n5")
-SECONDS_MAX = 90.0
-POLL_SECONDS = 0.05
+AGENT_NAMES = ("n1", "n2", "n3", "n4", "n5")
+DEMO_TIMEOUT_SECONDS = 90.0
+POLL_INTERVAL_SECONDS = 0.05
 
 
 def run(*, keep: bool) -> int:
-    """Run the demo; 0 when every check passed."""
-    cluster = Cluster(NAMES)
-    pool = ThreadPoolExecutor(len(NAMES))
-    logs = f"look at the agents' logs in {cluster.directory}"
+    """Run the demo and return the exit code 0. With `keep`, leave the agents running.
+
+    Raises:
+        DemoError: A step failed or timed out.
+    """
+    cluster = Cluster(AGENT_NAMES)
+    pool = ThreadPoolExecutor(len(AGENT_NAMES))
+    remedy = f"check the agents' logs in {cluster.directory}"
     finished = failed = False
     with interrupted_by_signals(cluster):
         try:
             with LiveScreen() if sys.stdout.isatty() else Screen() as screen:
-                Story(cluster, screen, pool).tell()
+                Scenario(cluster, screen, pool).run()
             finished = True
         except NodeError as error:
             failed = True
-            why = cluster.deaths() or error.why
-            raise DemoError(f"the demo failed: {error.what}", why=why, remedy=logs) from None
+            why = cluster.describe_exits() or error.why
+            raise DemoError(f"the demo failed: {error.what}", why=why, remedy=remedy) from None
         finally:
             if keep and finished:
                 cluster.release()
@@ -60,50 +64,53 @@ def run(*, keep: bool) -> int:
 
 @contextmanager
 def interrupted_by_signals(cluster: Cluster) -> Iterator[None]:
-    """Raise `KeyboardInterrupt` at the first signal, so that the agents can leave. A second one
-    kills them and ends this process at once.
-    """
-    first: float | None = None
+    """Raise `KeyboardInterrupt` on the first signal, so that the agents can shut down gracefully.
 
-    def interrupt(number: int, _frame: FrameType | None) -> None:
-        nonlocal first
-        if first is None:
-            first = time.monotonic()
+    A second signal kills the agents and exits immediately.
+    """
+    first_signal_time: float | None = None
+
+    def on_signal(number: int, _frame: FrameType | None) -> None:
+        nonlocal first_signal_time
+        if first_signal_time is None:
+            first_signal_time = time.monotonic()
             raise KeyboardInterrupt
-        if number != signal.SIGHUP and time.monotonic() - first > TOGETHER:
+        # Signals that arrive in quick succession count as a single request to stop.
+        if number != signal.SIGHUP and time.monotonic() - first_signal_time > TOGETHER:
             cluster.kill()
             os._exit(128 + number)
 
-    before = {number: signal.getsignal(number) for number in (*ENDING, signal.SIGHUP)}
-    for number, handler in before.items():
-        if handler is not signal.SIG_IGN:  # as SIGHUP is after `nohup`
-            signal.signal(number, interrupt)
+    previous_handlers = {number: signal.getsignal(number) for number in (*ENDING, signal.SIGHUP)}
+    for number, handler in previous_handlers.items():
+        # Keep ignoring signals that are already ignored, such as SIGHUP under `nohup`.
+        if handler is not signal.SIG_IGN:
+            signal.signal(number, on_signal)
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
 def next_commands(cluster: Cluster) -> str:
-    """Commands to try while the agents go on running."""
+    """Return the instructions that `--keep` prints: how to use the agents and how to stop them."""
     first = cluster.agents[0]
     pids = " ".join(str(agent.pid) for agent in cluster.agents)
     return f"""
-The agents go on running:
+The agents are still running:
 {chr(10).join(f"  {agent.name}  {agent.http}" for agent in cluster.agents)}
-Talk to one of them:
+To use the cluster:
   export COTERIE_AGENT={first.http}
   coterie members
   coterie counter increment visits
   coterie map get settings
-End them and, once they have left, remove their data:
+To stop the agents, and remove their data once they have exited:
   kill {pids}
   rm -r {cluster.directory}"""
 
 
-class Story:
-    """One run of the demo. ``times`` and ``expected`` grow with each step."""
+class Scenario:
+    """One run of the demo. Each step adds to `times` and `expected`."""
 
     def __init__(self, cluster: Cluster, screen: Screen, pool: ThreadPoolExecutor) -> None:
         self.cluster = cluster
@@ -112,191 +119,206 @@ class Story:
         self.agents = cluster.agents
         self.expected = workload.Expected()
         self.times: list[tuple[str, float]] = []
-        self.deadline = time.monotonic() + SECONDS_MAX
+        self.deadline = time.monotonic() + DEMO_TIMEOUT_SECONDS
 
-    def tell(self) -> None:
-        """Run all steps, from the first process to the last comparison."""
+    def run(self) -> None:
+        """Run all steps in order."""
         self.join()
         self.load()
-        self.lose_one()
-        self.bring_it_back()
-        self.cut_and_heal()
+        self.crash_seed()
+        self.restart_seed()
+        self.partition_and_heal()
         self.compare()
 
     def join(self) -> None:
-        """Start one agent, and four that know only its address."""
+        """Start a seed agent, then four more agents that know only the seed's address."""
         seed, *others = self.agents
-        self.screen.step(f"starting five agents; {seed.name} is the one that the others call")
+        self.screen.step(f"starting five agents, with {seed.name} as the seed for joining")
         seed.start(join=[])
-        self.until("the first agent is ready", seed.is_ready)
-        began = time.monotonic()
+        self.wait_until("the first agent is ready", seed.is_ready)
+        start_time = time.monotonic()
         for agent in others:
             agent.start(join=[seed.gossip])
         for agent in others:
-            self.until(f"{agent.name} is ready", agent.is_ready)
-        self.until_all_agree()
-        self.took("four agents started and joined", began)
+            self.wait_until(f"{agent.name} is ready", agent.is_ready)
+        self.wait_for_convergence()
+        self.record_time("four agents started and joined the seed", start_time)
 
     def load(self) -> None:
-        """Write real data through all agents at the same time."""
+        """Write real data through all agents concurrently."""
         packages = list(workload.installed_packages().items())
-        words = workload.readme_words()[: workload.WORDS]
+        words = workload.readme_words()[: workload.README_WORD_COUNT]
         self.screen.step(
-            f"writing {len(packages)} packages, {len(words)} words of the README and a set of "
-            "sessions, through all five at once"
+            f"writing through all five agents: a map of {len(packages)} packages, counters for "
+            f"{len(words)} README words, and a set of sessions"
         )
 
         def write(index: int, agent: Agent) -> None:
             share = slice(index, None, len(self.agents))
             workload.put_packages(agent.client, dict(packages[share]), self.expected)
             workload.count_words(agent.client, words[share], self.expected)
-            workload.come_and_go(agent.client, agent.name, self.expected)
+            workload.churn_sessions(agent.client, agent.name, self.expected)
 
-        began = time.monotonic()
-        self.at_once(self.agents, write)
-        self.took("everything written", began)
-        self.until_all_agree()
-        self.took("written and equal everywhere", began)
+        start_time = time.monotonic()
+        self.run_concurrently(self.agents, write)
+        self.record_time("all writes accepted", start_time)
+        self.wait_for_convergence()
+        self.record_time("all writes replicated to every agent", start_time)
 
-    def lose_one(self) -> None:
-        """Kill the agent that all others joined through, and go on without it."""
+    def crash_seed(self) -> None:
+        """Kill the seed agent, and keep writing through the other four."""
         victim, *others = self.agents
-        self.screen.step(f"killing {victim.name} (SIGKILL)")
-        began = time.monotonic()
+        self.screen.step(f"killing {victim.name} with SIGKILL")
+        start_time = time.monotonic()
         victim.kill()
-        self.until_all_see("failed", [victim], among=others)
-        self.took(f"the other four say that {victim.name} failed", began)
-        self.screen.step("writing more without it")
+        self.wait_for_state("failed", [victim], observers=others)
+        self.record_time(f"the other four agents detected that {victim.name} failed", start_time)
+        self.screen.step(f"writing more data while {victim.name} is down")
 
         def write(index: int, agent: Agent) -> None:
             workload.increment(agent.client, "written-without-it", index + 1, self.expected)
             workload.put(agent.client, f"written-by-{agent.name}", [index, None], self.expected)
             workload.remove(agent.client, f"{victim.name}/{3 * index}", self.expected)
 
-        self.at_once(others, write)
+        self.run_concurrently(others, write)
         workload.put(others[0].client, "theme", "plain", self.expected)
         workload.put(others[0].client, "motd", "welcome", self.expected)
 
-    def bring_it_back(self) -> None:
-        """Restart the killed agent, which joins through another agent and has to catch up."""
+    def restart_seed(self) -> None:
+        """Restart the killed agent, which rejoins through a different agent and catches up."""
         victim, *others = self.agents
         self.screen.step(f"restarting {victim.name}")
-        began = time.monotonic()
+        start_time = time.monotonic()
         victim.start(join=[others[-1].gossip])
-        self.until(f"{victim.name} is ready again", victim.is_ready)
-        self.until_all_agree()
-        self.took(f"{victim.name} restarted, rejoined and caught up", began)
+        self.wait_until(f"{victim.name} is ready again", victim.is_ready)
+        self.wait_for_convergence()
+        self.record_time(f"{victim.name} restarted, rejoined and caught up", start_time)
 
-    def cut_and_heal(self) -> None:
-        """Partition the cluster, make conflicting writes on both sides, and heal it."""
+    def partition_and_heal(self) -> None:
+        """Partition the cluster, make conflicting writes on both sides, and heal the partition."""
         left, right = self.agents[:2], self.agents[2:]
         names = " and ".join("+".join(agent.name for agent in side) for side in (left, right))
-        self.screen.step(f"cutting the cluster in {names}")
-        began = time.monotonic()
-        self.cluster.cut(left)
-        self.until_all_see("failed", right, among=left)
-        self.until_all_see("failed", left, among=right)
-        self.took("both sides say that the other failed", began)
-        self.screen.step("writing on both sides")
-        self.write_against_each_other(left, right)
-        self.screen.step("healing the cut")
-        began = time.monotonic()
+        self.screen.step(f"partitioning the cluster into {names}")
+        start_time = time.monotonic()
+        self.cluster.partition(left)
+        self.wait_for_state("failed", right, observers=left)
+        self.wait_for_state("failed", left, observers=right)
+        self.record_time("each side declared the other side failed", start_time)
+        self.screen.step("writing conflicting values on both sides")
+        self.write_conflicts(left, right)
+        self.screen.step("healing the partition")
+        start_time = time.monotonic()
         self.cluster.heal()
-        self.until_all_agree()
-        self.took("healed: five views and five digests agree", began)
+        self.wait_for_convergence()
+        self.record_time("partition healed: membership and data converged", start_time)
 
-    def write_against_each_other(self, left: Sequence[Agent], right: Sequence[Agent]) -> None:
-        """Make conflicting writes, each with one certain outcome."""
+    def write_conflicts(self, left: Sequence[Agent], right: Sequence[Agent]) -> None:
+        """Make conflicting writes whose merged result is deterministic."""
         expected = self.expected
 
         def count(index: int, agent: Agent) -> None:
             workload.increment(agent.client, "written-while-cut", 10 + index, expected)
             workload.add(agent.client, f"{agent.name}/while-cut", expected)
 
-        self.at_once(self.agents, count)
+        self.run_concurrently(self.agents, count)
         contested = f"{right[0].name}/0"
         workload.remove(left[0].client, contested, expected)
-        workload.add(right[0].client, contested, expected)  # an add wins over a concurrent remove
+        # An add wins over a concurrent remove.
+        workload.add(right[0].client, contested, expected)
         workload.put(left[0].client, "theme", "dark", expected)
-        workload.put(right[0].client, "theme", "light", expected)  # the later put wins
+        # The last writer wins.
+        workload.put(right[0].client, "theme", "light", expected)
         workload.put(left[1].client, "motd", "gone in a moment", expected)
-        workload.delete(right[1].client, "motd", expected)  # a delete is a write like any other
+        # A delete is also a write, so the later delete wins over the put.
+        workload.delete(right[1].client, "motd", expected)
 
     def compare(self) -> None:
-        """Compare the data of every agent with the expectation, and show the figures."""
+        """Check every agent's data against the expected result, and print the statistics."""
         total = len(self.expected.counters())
-        self.screen.step(f"comparing everything, {total} counters included, at every agent")
-        began = time.monotonic()
-        self.at_once(
+        self.screen.step(f"verifying all data on every agent, including {total} counters")
+        start_time = time.monotonic()
+        self.run_concurrently(
             self.agents, lambda _, agent: workload.check(agent.client, agent.name, self.expected)
         )
-        self.took("compared: everything is as it has to be", began)
+        self.record_time("verified: every agent has the expected data", start_time)
         views = self.cluster.views()
         if time.monotonic() > self.deadline:
-            raise DemoError(f"the demo took longer than {SECONDS_MAX:g} s")
+            raise DemoError(f"the demo took longer than {DEMO_TIMEOUT_SECONDS:g} s")
         self.screen.show(views)
         self.screen.tables(time_table(self.times), traffic_table(views))
 
-    def took(self, what: str, began: float) -> None:
-        """Note and print the time that a step took."""
-        seconds = time.monotonic() - began
-        self.times.append((what, seconds))
-        self.screen.step(f"{what} ({seconds:.2f} s)")
+    def record_time(self, description: str, start_time: float) -> None:
+        """Record and print the time since `start_time`."""
+        seconds = time.monotonic() - start_time
+        self.times.append((description, seconds))
+        self.screen.step(f"{description} ({seconds:.2f} s)")
 
-    def at_once(self, agents: Sequence[Agent], action: Callable[[int, Agent], None]) -> None:
-        """Run an action for several agents at the same time, one thread each."""
+    def run_concurrently(
+        self, agents: Sequence[Agent], action: Callable[[int, Agent], None]
+    ) -> None:
+        """Run `action` for each agent in its own thread, updating the display until all finish."""
         futures = [self.pool.submit(action, index, agent) for index, agent in enumerate(agents)]
-        while wait(futures, POLL_SECONDS).not_done:
+        while wait(futures, POLL_INTERVAL_SECONDS).not_done:
             self.screen.show(self.cluster.views())
         for future in futures:
             future.result()
 
-    def until_all_see(self, state: str, subjects: Sequence[Agent], among: Sequence[Agent]) -> None:
-        """Wait until the agents ``among`` all see all subjects in a state."""
+    def wait_for_state(
+        self, state: str, subjects: Sequence[Agent], observers: Sequence[Agent]
+    ) -> None:
+        """Wait until every agent in `observers` reports every agent in `subjects` in `state`."""
 
-        def holds(views: dict[str, View | None]) -> bool:
-            seen = [views[agent.name] for agent in among]
+        def predicate(views: dict[str, View | None]) -> bool:
+            reported = [views[agent.name] for agent in observers]
             return all(
                 view is not None and all(view.states.get(s.name) == state for s in subjects)
-                for view in seen
+                for view in reported
             )
 
         names = ", ".join(agent.name for agent in subjects)
-        self.until_views(f"everyone sees {names} {state}", holds)
+        self.wait_for_views(f"all peers report {names} as {state}", predicate)
 
-    def until_all_agree(self) -> None:
-        """Wait until every agent sees exactly all agents alive and all digests are equal."""
-        everyone = {agent.name: "alive" for agent in self.agents}
+    def wait_for_convergence(self) -> None:
+        """Wait until every agent reports all agents alive and all data digests are equal."""
+        all_alive = {agent.name: "alive" for agent in self.agents}
 
-        def holds(views: dict[str, View | None]) -> bool:
-            seen = [view for view in views.values() if view is not None and view.states == everyone]
-            return len(seen) == len(self.agents) and len({view.digest for view in seen}) == 1
+        def predicate(views: dict[str, View | None]) -> bool:
+            reported = [
+                view for view in views.values() if view is not None and view.states == all_alive
+            ]
+            return (
+                len(reported) == len(self.agents) and len({view.digest for view in reported}) == 1
+            )
 
-        self.until_views("all views and all digests agree", holds)
+        self.wait_for_views("membership and data converge", predicate)
 
-    def until_views(self, what: str, holds: Callable[[dict[str, View | None]], bool]) -> None:
-        """Wait for a condition on the views of all agents, and show them meanwhile."""
+    def wait_for_views(
+        self, description: str, predicate: Callable[[dict[str, View | None]], bool]
+    ) -> None:
+        """Poll and display the agents' views until they satisfy `predicate`."""
 
-        def look() -> bool:
+        def poll() -> bool:
             views = self.cluster.views()
             self.screen.show(views)
-            return holds(views)
+            return predicate(views)
 
-        self.until(what, look)
+        self.wait_until(description, poll)
 
-    def until(self, what: str, holds: Callable[[], bool]) -> None:
-        """Wait until a condition holds; `DemoError` when the time is up."""
-        while not holds():
+    def wait_until(self, description: str, predicate: Callable[[], bool]) -> None:
+        """Poll `predicate` until it is true. Raises `DemoError` after the demo's deadline."""
+        while not predicate():
             if time.monotonic() > self.deadline:
-                raise DemoError(f"not reached within {SECONDS_MAX:g} s: {what}")
-            time.sleep(POLL_SECONDS)
+                raise DemoError(
+                    f"timed out after {DEMO_TIMEOUT_SECONDS:g} s waiting until {description}"
+                )
+            time.sleep(POLL_INTERVAL_SECONDS)
 
 
 STATE_STYLES = {"alive": "green", "suspect": "yellow", "failed": "red", "left": "dim"}
 
 
 class Screen:
-    """Plain lines, one for each step, with the seconds since the start."""
+    """Plain output: one line per step, prefixed with the elapsed time."""
 
     def __init__(self) -> None:
         self.started = time.monotonic()
@@ -308,14 +330,14 @@ class Screen:
         sys.stdout.flush()
 
     def step(self, text: str) -> None:
-        """Print a step that begins or was reached."""
+        """Print that a step has started or finished."""
         print(self._line(text), flush=True)
 
     def show(self, views: Mapping[str, View | None]) -> None:
-        """Show the cluster as it is now; plain output leaves that out."""
+        """Display the current state of the cluster. Plain output omits the state."""
 
     def tables(self, *tables: Table) -> None:
-        """Print the figures at the end."""
+        """Print the final statistics."""
         console = Console(highlight=False)
         for table in tables:
             console.print(table)
@@ -325,7 +347,7 @@ class Screen:
 
 
 class LiveScreen(Screen):
-    """The steps and, always below them, a table of the agents and what each sees now."""
+    """Terminal output: the steps, followed by a live table of each agent's view of the cluster."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -340,30 +362,30 @@ class LiveScreen(Screen):
         self.live.stop()
 
     def step(self, text: str) -> None:
-        """Add a line above the table, where it stays."""
+        """Print a permanent line above the live table."""
         self.live.console.print(Text(self._line(text)))
 
     def show(self, views: Mapping[str, View | None]) -> None:
-        """Replace the table of the agents."""
+        """Update the live table."""
         self.views = dict(views)
 
     def tables(self, *tables: Table) -> None:
-        """End the live display before the figures are printed below it."""
+        """Stop the live table, and print the final statistics below it."""
         self.live.stop()
         super().tables(*tables)
 
     def render(self) -> RenderableType:
-        table = Table("agent", "sees", "digest of its data", "datagrams sent", "bytes sent")
+        table = Table("agent", "members", "data digest", "datagrams sent", "bytes sent")
         for name, view in self.views.items():
             if view is None:
                 table.add_row(name, Text("not running", style="red"), "", "", "")
             else:
-                table.add_row(name, seen(view), view.digest[:16], *traffic(view, "sent"))
+                table.add_row(name, state_counts(view), view.digest[:16], *traffic(view, "sent"))
         return table
 
 
-def seen(view: View) -> Text:
-    """The number of members that an agent sees in each state."""
+def state_counts(view: View) -> Text:
+    """Summarize `view` as colored text, such as "4 alive, 1 failed"."""
     counts = Counter(view.states.values())
     parts = [
         Text(f"{counts[state]} {state}", style=style)
@@ -374,22 +396,21 @@ def seen(view: View) -> Text:
 
 
 def traffic(view: View, direction: str) -> tuple[str, str]:
-    """Datagrams and bytes, sent or received, in groups of three digits."""
-    figures = view.statistics
-    return f"{figures[f'datagrams_{direction}']:,}", f"{figures[f'bytes_{direction}']:,}"
+    """Format the datagram and byte counts for `direction`, which is "sent" or "received"."""
+    statistics = view.statistics
+    return f"{statistics[f'datagrams_{direction}']:,}", f"{statistics[f'bytes_{direction}']:,}"
 
 
 def time_table(times: Sequence[tuple[str, float]]) -> Table:
-    table = Table("what", "seconds", title="Times", title_justify="left")
-    for what, seconds in times:
-        table.add_row(what, f"{seconds:.2f}")
+    table = Table("step", "seconds", title="Timings", title_justify="left")
+    for description, seconds in times:
+        table.add_row(description, f"{seconds:.2f}")
     return table
 
 
 def traffic_table(views: Mapping[str, View | None]) -> Table:
-    """The traffic of each agent since it was started."""
     header = ("agent", "datagrams sent", "bytes sent", "datagrams received", "bytes received")
-    table = Table(*header, title="Traffic since the start of each agent", title_justify="left")
+    table = Table(*header, title="Traffic since each agent started", title_justify="left")
     for name, view in views.items():
         if view is not None:
             table.add_row(name, *traffic(view, "sent"), *traffic(view, "received"))

@@ -1,9 +1,9 @@
-"""The data of the demo, and the expected result.
+"""The data that the demo writes, and the expected result.
 
-Every write is also applied to plain Python values in `Expected`, which knows nothing of
-replication. So the outcome of each write has to be certain, however the messages of the agents
-interleave: an element is removed where it was added or after all agents have it, and when both
-sides of a partition write the same key, one of them does so later.
+Every write is also applied to `Expected`, a model made of plain Python values with no replication.
+The result of each write must therefore be independent of the order in which the agents' messages
+arrive. An element is removed only on the agent that added it or after all agents have received it,
+and when both sides of a partition write the same key, one write clearly happens later.
 """
 
 from __future__ import annotations
@@ -21,20 +21,21 @@ from typing import Any
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import DemoError
 
-BATCH = 25
-"""Entries of a map in one request."""
+MAP_BATCH_ENTRIES = 25
+"""The number of map entries per request."""
 
-WORDS = 300
-"""Words of the README that are counted. Each different one is a counter, which is written and then
-read at every agent by a request of its own."""
+README_WORD_COUNT = 300
+"""The number of README words to count. Each distinct word is a counter, and writing it or reading
+it back from an agent takes a separate request.
+"""
 
-SESSIONS = 30
-"""Elements that each agent adds to the set; it removes every third of them again."""
+SESSIONS_PER_AGENT = 30
+"""The number of elements that each agent adds to the set. Every third element is then removed."""
 
 
 @dataclass(slots=True)
 class Expected:
-    """The expected data, computed without the cluster. Several threads write to it."""
+    """The expected data, computed independently of the cluster and updated by several threads."""
 
     packages: dict[str, Any] = field(default_factory=dict)
     settings: dict[str, Any] = field(default_factory=dict)
@@ -42,7 +43,10 @@ class Expected:
     increments: list[tuple[str, int]] = field(default_factory=list)
 
     def counters(self) -> Counter[str]:
-        """The totals. Threads only append increments: adding to a shared total could lose some."""
+        """Return the total of each counter.
+
+        Threads append to `increments` because updating a shared total could lose increments.
+        """
         totals: Counter[str] = Counter()
         for name, n in self.increments:
             totals[name] += n
@@ -50,15 +54,15 @@ class Expected:
 
 
 def installed_packages() -> dict[str, Any]:
-    """The packages of this machine or, where dpkg is not, of this Python environment."""
+    """Return this host's dpkg packages, or the installed Python packages if there are none."""
     if (query := shutil.which("dpkg-query")) is not None:
         form = "${Package}:${Architecture}\\t${Version}\\t${Installed-Size}\\n"
         listing = subprocess.run([query, "-W", "-f", form], capture_output=True, check=False)
         lines = listing.stdout.decode(errors="replace").splitlines()
         rows = [line.split("\t") for line in lines]
-        found = {name: {"version": version, "kib": int(kib or 0)} for name, version, kib in rows}
-        if found:
-            return found
+        packages = {name: {"version": version, "kib": int(kib or 0)} for name, version, kib in rows}
+        if packages:
+            return packages
     return {
         distribution.name: {"version": distribution.version}
         for distribution in importlib.metadata.distributions()
@@ -66,7 +70,7 @@ def installed_packages() -> dict[str, Any]:
 
 
 def readme_words() -> list[str]:
-    """The words of coterie's README: of the checkout, else of the installed distribution."""
+    """Return the words of coterie's README, from the checkout or from the package metadata."""
     for directory in Path(__file__).parents[2], Path.cwd():
         readme = directory / "README.md"
         if readme.is_file():
@@ -75,21 +79,21 @@ def readme_words() -> list[str]:
 
 
 def words(text: str) -> list[str]:
-    """The words of a text in lower case, in its order."""
+    """Split `text` into lowercase words."""
     return re.findall(r"[a-z]+(?:'[a-z]+)?", text.lower())
 
 
 def put_packages(client: Client, share: dict[str, Any], expected: Expected) -> None:
     """Put one agent's share of the packages into the map."""
     items = list(share.items())
-    for start in range(0, len(items), BATCH):
-        body = json.dumps(dict(items[start : start + BATCH]))
+    for start in range(0, len(items), MAP_BATCH_ENTRIES):
+        body = json.dumps(dict(items[start : start + MAP_BATCH_ENTRIES]))
         client.request("PUT", "v1", "maps", "packages", body=body)
     expected.packages.update(share)
 
 
 def count_words(client: Client, share: list[str], expected: Expected) -> None:
-    """Count one agent's share of the words: one counter for each word."""
+    """Increment a counter for each word in `share`."""
     for word, times in Counter(share).items():
         increment(client, f"word:{word}", times, expected)
 
@@ -99,9 +103,9 @@ def increment(client: Client, name: str, n: int, expected: Expected) -> None:
     expected.increments.append((name, n))
 
 
-def come_and_go(client: Client, name: str, expected: Expected) -> None:
-    """Add elements to the set and remove some again, while the other agents do the same."""
-    for number in range(SESSIONS):
+def churn_sessions(client: Client, name: str, expected: Expected) -> None:
+    """Add elements to the shared set and remove some of them, like users logging in and out."""
+    for number in range(SESSIONS_PER_AGENT):
         add(client, f"{name}/{number}", expected)
         if number % 3 == 2:
             remove(client, f"{name}/{number - 1}", expected)
@@ -128,7 +132,7 @@ def delete(client: Client, key: str, expected: Expected) -> None:
 
 
 def check(client: Client, name: str, expected: Expected) -> None:
-    """Compare all data of an agent with the expectation."""
+    """Raise `DemoError` if the data on the agent `name` differs from `expected`."""
     compare(name, "packages", client.get("v1", "maps", "packages")["value"], expected.packages)
     compare(name, "settings", client.get("v1", "maps", "settings")["value"], expected.settings)
     online = client.get("v1", "sets", "online")["value"]
@@ -141,13 +145,17 @@ def check(client: Client, name: str, expected: Expected) -> None:
         compare(name, counter, client.get("v1", "counters", counter)["value"], total)
 
 
-def compare(name: str, what: str, found: Any, wanted: Any) -> None:
-    """Raise a `DemoError` that shows the first difference, if there is one."""
-    if found == wanted:
+def compare(name: str, label: str, actual: Any, expected: Any) -> None:
+    """Raise a `DemoError` that shows the first difference if `actual` is not equal to
+    `expected`.
+    """
+    if actual == expected:
         return
-    if isinstance(found, dict):
-        key = next(k for k in sorted(found | wanted) if found.get(k) != wanted.get(k))
-        found, wanted = {key: found.get(key)}, {key: wanted.get(key)}
-    elif isinstance(found, list):
-        found, wanted = (sorted(set(a) - set(b))[:5] for a, b in ((found, wanted), (wanted, found)))
-    raise DemoError(f"{name} has another {what}", why=f"{found!r} instead of {wanted!r}")
+    if isinstance(actual, dict):
+        key = next(k for k in sorted(actual | expected) if actual.get(k) != expected.get(k))
+        actual, expected = {key: actual.get(key)}, {key: expected.get(key)}
+    elif isinstance(actual, list):
+        actual, expected = (
+            sorted(set(a) - set(b))[:5] for a, b in ((actual, expected), (expected, actual))
+        )
+    raise DemoError(f"{label} differs on {name}", why=f"expected {expected!r}, got {actual!r}")

@@ -1,1 +1,1 @@
-"""What `coterie doctor` finds out where no agent answers, and the view of `coterie top`."""
+"""The offline checks of `coterie doctor`, and the display of `coterie top`."""

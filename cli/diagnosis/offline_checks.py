@@ -1,6 +1,6 @@
-"""What `coterie doctor` finds out where no agent answers: of settings, files and ports.
+"""Checks of settings, files and ports that `coterie doctor` runs when the agent is unreachable.
 
-It changes nothing, and asks no other machine: only other agents of this one.
+The checks are read-only. They contact other agents on this host, but never another host.
 """
 
 from __future__ import annotations
@@ -40,129 +40,142 @@ from coterie.node.storage.disk import LOCK, is_used, unsealed
 
 log = logging.getLogger("coterie")
 
-AS_ROOT = "coterie doctor as root, which names it"
+RUN_AS_ROOT_HINT = "run `coterie doctor` as root to identify the process"
 
-ANSWER_SECONDS = 1.0
-"""Seconds that another agent of this machine has to answer."""
+PROBE_TIMEOUT_SECONDS = 1.0
+"""How long to wait for a response from another agent on this host."""
 
-PLACES_SHOWN = 8
-"""Addresses of other agents that are shown."""
+MAX_ADDRESSES_SHOWN = 8
 
 
 def examine(
     agent: str, file: str | None, error: AgentUnreachableError | None = None
 ) -> Iterator[Finding]:
-    """All that may keep an agent from answering at this address. `file` has its settings, and
-    `error` says what is known already.
+    """Yield possible reasons why the agent at the address `agent` is unreachable.
+
+    Args:
+        agent: The URL or `unix:` address of the agent.
+        file: The agent's configuration file, if any.
+        error: The error from the attempt to connect, if any.
     """
     host = urlsplit(agent).hostname
     if host is not None and host != "localhost" and not (is_number(host) and is_local(host)):
-        yield Finding("agent", f"{host} is another machine", "coterie doctor there")
+        yield Finding("agent", f"{host} is a remote host", "run `coterie doctor` on that host")
         return
-    ports, running = Ports(), [*agents()]
+    ports, agent_pids = Ports(), [*agents()]
     if agent.startswith("unix:"):
-        there = None
-        yield from _socket(Path(agent.removeprefix("unix:")))
+        listener = None
+        yield from _check_socket(Path(agent.removeprefix("unix:")))
     else:
         port = urlsplit(agent).port or HTTP_PORT
-        there = ports.tcp(Address("127.0.0.1" if host == "localhost" else str(host), port))
-        is_agent = there is not None and there.pid in running
-        known = isinstance(error, AgentUntrustedError)
-        known |= is_agent and not isinstance(error, AgentSilentError)
-        if there is not None and not known:
-            yield _silent(there, f"TCP port {port}", is_agent=is_agent)
-    places = [] if there is not None else _answering(ports, running)
-    if places:
-        what = f"agents of this machine listen at {', '.join(places[:PLACES_SHOWN])}"
-        yield Finding("agent", what, f"--agent {places[0]}")
-    yield from _settings(file, ports, running)
+        listener = ports.tcp(Address("127.0.0.1" if host == "localhost" else str(host), port))
+        is_agent = listener is not None and listener.pid in agent_pids
+        is_explained = isinstance(error, AgentUntrustedError)
+        is_explained |= is_agent and not isinstance(error, AgentSilentError)
+        if listener is not None and not is_explained:
+            yield _explain_unresponsive(listener, f"TCP port {port}", is_agent=is_agent)
+    addresses = [] if listener is not None else _find_api_addresses(ports, agent_pids)
+    if addresses:
+        what = f"agents on this host are listening on {', '.join(addresses[:MAX_ADDRESSES_SHOWN])}"
+        yield Finding("agent", what, f"pass --agent {addresses[0]}")
+    yield from _check_settings(file, ports, agent_pids)
 
 
-def _answering(ports: Ports, running: Collection[int]) -> list[str]:
-    """Where agents of this machine answer, for `--agent`. They listen at other addresses too, for
-    DNS or for Consul's clients.
+def _find_api_addresses(ports: Ports, agent_pids: Collection[int]) -> list[str]:
+    """Return the addresses on which local agents serve the HTTP API, in the form of `--agent`.
+
+    Each address is probed, because agents also listen for DNS and Consul clients.
     """
-    found = dict.fromkeys(place for pid in running for place in ports.called(pid))
-    return list(filter(None, map(_answered, found)))
+    candidates = dict.fromkeys(address for pid in agent_pids for address in ports.called(pid))
+    return list(filter(None, map(_probe_api, candidates)))
 
 
-def _answered(place: str) -> str:
-    """The address of an agent for `--agent`; empty if it answers no commands there."""
-    url = place if place.startswith("unix:") else f"http://{place}"
+def _probe_api(address: str) -> str:
+    """Return the `--agent` value for `address`, or "" if the HTTP API is not served there."""
+    url = address if address.startswith("unix:") else f"http://{address}"
     try:
-        with Client(url, timeout=ANSWER_SECONDS) as agent:
+        with Client(url, timeout=PROBE_TIMEOUT_SECONDS) as agent:
             agent.get("v1", "status")
     except AgentProblemError as problem:
-        return place if problem.status in (401, 403) else ""
+        return address if problem.status in (401, 403) else ""
     except AgentUnreachableError as error:
-        return f"https://{place}" if error.remedy == "https://" else ""
-    return place
+        return f"https://{address}" if error.remedy == "https://" else ""
+    return address
 
 
-def _settings(file: str | None, ports: Ports, running: Collection[int]) -> list[Finding]:
-    """What is wrong with the settings, and what an agent would warn of as it reads them."""
+def _check_settings(file: str | None, ports: Ports, agent_pids: Collection[int]) -> list[Finding]:
+    """Return the errors in the configuration, and the warnings that loading it would log."""
     findings: list[Finding] = []
-    with heard() as said:
+    with heard() as logged:
         try:
             config = Config.load(file)
-            findings += [Finding("settings", sentence) for sentence in warnings(config)]
-            member = ports.udp(config.bind_address)
-            runs = member is not None and member.pid in running
-            findings += _directory(config, runs=runs)
-            if member is not None and not runs:
+            findings += [Finding("settings", message) for message in warnings(config)]
+            port_owner = ports.udp(config.bind_address)
+            is_running = port_owner is not None and port_owner.pid in agent_pids
+            findings += _check_data_dir(config, is_running=is_running)
+            if port_owner is not None and not is_running:
                 port = config.bind_address.port
-                what = f"{member} has UDP port {port}, which these settings name"
-                remedy = "another --bind, or end that process" if member.pid else AS_ROOT
+                what = f"{port_owner} is using the configured UDP port {port}"
+                remedy = (
+                    "change --bind, or stop the process" if port_owner.pid else RUN_AS_ROOT_HINT
+                )
                 findings.append(Finding("port", what, remedy))
         except ConfigError as error:
             findings.append(Finding("settings", str(error)))
-    return findings + [Finding("settings", sentence) for sentence in said]
+    return findings + [Finding("settings", message) for message in logged]
 
 
 @contextmanager
 def heard() -> Iterator[list[str]]:
-    """What is logged meanwhile as a warning: a list that is complete at the end."""
-    events, said = RecentEvents(), list[str]()
+    """Capture the warnings logged in the block. The yielded list is filled when the block exits."""
+    events, logged = RecentEvents(), list[str]()
     log.addHandler(events)
     try:
-        yield said
+        yield logged
     finally:
         log.removeHandler(events)
-        said += [event.message for event in events.since(0, logging.WARNING)]
+        logged += [event.message for event in events.since(0, logging.WARNING)]
 
 
 def warnings(config: Config) -> list[str]:
-    """What an agent would warn of as it starts, beside what is logged here as well, when the files
-    are read. `ConfigError` for what keeps it from starting.
+    """Return the warnings that an agent would log at startup with `config`.
+
+    Loading the certificate and token files may log further warnings, which `heard` captures.
+
+    Raises:
+        ConfigError: The agent could not start with `config`.
     """
     if config.http_cert is not None:
         Certificates(config.http_cert, config.http_key, config.http_client_ca)
     if config.http_tokens is not None:
         TokenFile(config.http_tokens)
-    found = [message.text for message in misspelt() + missing(config)]
+    results = [message.text for message in misspelt() + missing(config)]
     for address in config.join:
         if address.startswith(FILE):
             try:
                 lines_of(address)
             except OSError as error:
-                found.append(f"join: {address}: {error.strerror or error}")
+                results.append(f"join: {address}: {error.strerror or error}")
     if config.secret_bytes and as_key(config.secret_bytes) is None:
-        found.append("the secret is a passphrase, which can be guessed; try: coterie keygen")
+        results.append("the secret is a passphrase and could be guessed; try: run `coterie keygen`")
     if not all(map(as_key, config.disk_secrets)):
-        found.append("a disk key is a passphrase, which can be guessed; try: coterie keygen")
-    return found
+        results.append("a disk key is a passphrase and could be guessed; try: run `coterie keygen`")
+    return results
 
 
 def check_directory(config: Config) -> None:
-    """`ConfigError` when no user's agent could use the data directory."""
-    if config.data_dir is not None and not (there := _existing(config.data_dir)).is_dir():
-        raise ConfigError("data_dir", f"{there} is not a directory", remedy="another --data-dir")
-    if (error := _sealed(config)) is not None:
+    """Raise `ConfigError` if the data directory is unusable, whichever user runs the agent."""
+    if (
+        config.data_dir is not None
+        and not (existing := _nearest_existing(config.data_dir)).is_dir()
+    ):
+        raise ConfigError("data_dir", f"{existing} is not a directory", remedy="change --data-dir")
+    if (error := _disk_key_error(config)) is not None:
         raise ConfigError("disk_key", error.what, why=error.why, remedy=error.remedy)
 
 
-def _sealed(config: Config) -> StartError | None:
-    """Why the disk keys do not open the data directory, if they do not."""
+def _disk_key_error(config: Config) -> StartError | None:
+    """Return the error from decrypting the data directory, or None if the disk keys match."""
     if config.data_dir is not None:
         try:
             unsealed([Path(config.data_dir)], config.disk_secrets)
@@ -172,41 +185,48 @@ def _sealed(config: Config) -> StartError | None:
 
 
 def forbidden(config: Config) -> list[str]:
-    """The files of the agent that this user may not write to. The agent may run as another user, so
-    this is not an error.
+    """Return a warning for each of the agent's paths that the current user cannot write to.
+
+    These are not errors, because the agent may run as a different user.
     """
-    found = []
+    results = []
     log_file = None if config.audit is None else Path(config.audit)
     if log_file is not None and not log_file.exists():
         log_file = log_file.parent
     for setting, path in (("data_dir", config.data_dir), ("audit", log_file)):
         if path is not None and os.path.exists(path) and not os.access(path, os.W_OK):
-            what = f"this user may not write to {path}, which belongs to {_owner(Path(path))}"
-            remedy = "coterie config check as the user of the agent, or chown"
-            found.append(str(ConfigError(setting, what, remedy=remedy)))
-    return found
+            what = f"the current user cannot write to {path}, which belongs to {_owner(Path(path))}"
+            remedy = "run `coterie config check` as the agent's user, or change the owner"
+            results.append(str(ConfigError(setting, what, remedy=remedy)))
+    return results
 
 
-def _directory(config: Config, *, runs: bool) -> Iterator[Finding]:
-    """What is wrong with the data directory. An agent that `runs` uses it."""
+def _check_data_dir(config: Config, *, is_running: bool) -> Iterator[Finding]:
+    """Yield the problems with the data directory.
+
+    If the agent `is_running`, the directory is expected to be locked.
+    """
     if config.data_dir is None:
         return
     directory = Path(config.data_dir)
-    there = _existing(directory)
-    if not there.is_dir():
-        yield Finding("data_dir", f"{there} is not a directory", "another --data-dir")
-    elif not os.access(there, os.W_OK | os.X_OK):
-        what = f"this user may not write to {there}, which belongs to {_owner(there)}"
-        yield Finding("data_dir", what, "coterie doctor as the user of the agent, or chown")
-    elif not runs and (directory / LOCK).exists() and is_used(directory):
-        yield Finding("data_dir", f"a process that runs uses {directory}", "wait for its end")
-    elif (error := _sealed(config)) is not None:
+    existing = _nearest_existing(directory)
+    if not existing.is_dir():
+        yield Finding("data_dir", f"{existing} is not a directory", "change --data-dir")
+    elif not os.access(existing, os.W_OK | os.X_OK):
+        what = f"the current user cannot write to {existing}, which belongs to {_owner(existing)}"
+        remedy = "run `coterie doctor` as the agent's user, or change the owner"
+        yield Finding("data_dir", what, remedy)
+    elif not is_running and (directory / LOCK).exists() and is_used(directory):
+        yield Finding(
+            "data_dir", f"{directory} is in use by another process", "wait for it to exit"
+        )
+    elif (error := _disk_key_error(config)) is not None:
         yield Finding("disk_key", f"{error.what} ({error.why})", error.remedy)
-    yield from shortage(there, shutil.disk_usage(there).free)
+    yield from shortage(existing, shutil.disk_usage(existing).free)
 
 
-def _existing(directory: str | Path) -> Path:
-    """What this user sees of the way to a directory: all of it, or the nearest one around it."""
+def _nearest_existing(directory: str | Path) -> Path:
+    """Return `directory` if the current user can see it, or else its nearest visible ancestor."""
     path = Path(directory)
     return next(each for each in (path, *path.absolute().parents) if os.path.exists(each))
 
@@ -217,103 +237,99 @@ def _owner(path: Path) -> str:
     return f"user {path.stat().st_uid}"
 
 
-def _socket(path: Path) -> Iterator[Finding]:
-    there = _existing(path)
-    if there != path and os.access(there, os.X_OK):
-        yield Finding("agent", f"there is no {path}", f"coterie agent --http unix:{path}")
-    elif not os.access(there, os.W_OK):
-        what = f"this user may not use {there}, which belongs to {_owner(there)}"
-        yield Finding("agent", what, "that user, or one of its group")
+def _check_socket(path: Path) -> Iterator[Finding]:
+    existing = _nearest_existing(path)
+    if existing != path and os.access(existing, os.X_OK):
+        yield Finding("agent", f"{path} does not exist", f"run `coterie agent --http unix:{path}`")
+    elif not os.access(existing, os.W_OK):
+        what = f"the current user cannot access {existing}, which belongs to {_owner(existing)}"
+        yield Finding("agent", what, "run as the owner, or as a user in the owner's group")
 
 
-def _silent(process: Process, what: str, *, is_agent: bool) -> Finding:
-    """About a process that has the port of the agent, and does not answer."""
+def _explain_unresponsive(process: Process, port: str, *, is_agent: bool) -> Finding:
+    """Return a finding about a process that holds the agent's port but does not respond."""
+    prefix = f"{process} is using {port}"
     if process.pid is None:
-        return Finding("port", f"{process} has {what}, and does not answer as an agent", AS_ROOT)
+        return Finding("port", f"{prefix} but does not respond as an agent", RUN_AS_ROOT_HINT)
     if process.is_stopped:
-        return Finding(
-            "agent", f"{process} has {what}, and is stopped", f"kill -CONT {process.pid}"
-        )
+        return Finding("agent", f"{prefix} but is stopped", f"run `kill -CONT {process.pid}`")
     if is_agent:
-        text = f"{process} has {what}, and is busy or hangs"
-        return Finding("agent", text, "its log, or a longer --timeout")
-    return Finding(
-        "port", f"{process} has {what}, and is not an agent", "another --http and --agent"
-    )
+        remedy = "check the agent's log, or increase --timeout"
+        return Finding("agent", f"{prefix} but is busy or hung", remedy)
+    return Finding("port", f"{prefix} but is not an agent", "change --http and --agent")
 
 
-COMMAND_SHOWN = 60
-"""Characters of a command that are shown."""
+MAX_COMMAND_CHARS_SHOWN = 60
 
 
 class Process:
-    """A process; its id is None when this user may not know it."""
+    """A local process. `pid` is None if the current user is not allowed to see it."""
 
     def __init__(self, pid: int | None) -> None:
         self.pid = pid
         self.is_stopped = False
-        self._name = "a process of another user"
+        self._description = "a process of another user"
         with suppress(psutil.Error):
             if pid is not None:
-                found = psutil.Process(pid)
-                words = [word.rpartition("/")[2] for word in found.cmdline()]
-                command = shlex.join(words) or found.name()
-                if len(command) > COMMAND_SHOWN:
-                    command = command[: COMMAND_SHOWN - 1] + "…"
-                self._name = f"process {pid} ({command}) of {found.username()}"
-                self.is_stopped = found.status() == psutil.STATUS_STOPPED
+                process = psutil.Process(pid)
+                words = [word.rpartition("/")[2] for word in process.cmdline()]
+                command = shlex.join(words) or process.name()
+                if len(command) > MAX_COMMAND_CHARS_SHOWN:
+                    command = command[: MAX_COMMAND_CHARS_SHOWN - 1] + "…"
+                self._description = f"process {pid} ({command}) of user {process.username()}"
+                self.is_stopped = process.status() == psutil.STATUS_STOPPED
 
     def __str__(self) -> str:
-        """How it is called in a sentence."""
-        return self._name
+        return self._description
 
 
 class Ports:
-    """Who listens where on this machine, at one moment."""
+    """A snapshot of the listening sockets on this host and the processes that own them."""
 
     def __init__(self) -> None:
         self._udp: list[tuple[Address, int | None]] = []
         self._tcp: list[tuple[Address, int | None]] = []
-        with suppress(psutil.AccessDenied):  # some systems tell only their administrator
+        # Some operating systems let only root list sockets.
+        with suppress(psutil.AccessDenied):
             for each in psutil.net_connections("inet"):
                 if each.laddr and (each.type == SOCK_DGRAM or each.status == psutil.CONN_LISTEN):
-                    found = self._udp if each.type == SOCK_DGRAM else self._tcp
-                    found.append((Address(plain(each.laddr.ip), each.laddr.port), each.pid))
+                    sockets = self._udp if each.type == SOCK_DGRAM else self._tcp
+                    sockets.append((Address(plain(each.laddr.ip), each.laddr.port), each.pid))
 
     def udp(self, address: Address) -> Process | None:
-        """The process that keeps others from binding this address; None when it is free."""
-        return _holder(self._udp, address)
+        """Return the process whose UDP socket conflicts with `address`, or None if it is free."""
+        return _find_owner(self._udp, address)
 
     def tcp(self, address: Address) -> Process | None:
-        return _holder(self._tcp, address)
+        return _find_owner(self._tcp, address)
 
     def called(self, pid: int) -> list[str]:
-        """The addresses at which a process can be called over TCP, and its Unix sockets."""
-        found = [str(reached(address)) for address, owner in self._tcp if owner == pid]
+        """Return the TCP addresses and Unix sockets on which the process `pid` can be reached."""
+        results = [str(connect_address(address)) for address, owner in self._tcp if owner == pid]
         with suppress(psutil.Error):
             sockets = psutil.Process(pid).net_connections("unix")
-            found += [f"unix:{each.laddr}" for each in sockets if str(each.laddr).startswith("/")]
-        return found
+            results += [f"unix:{each.laddr}" for each in sockets if str(each.laddr).startswith("/")]
+        return results
 
 
-def reached(address: Address) -> Address:
-    """Where programs of this machine reach what listens at this address."""
-    here = "::1" if ":" in address.host else "127.0.0.1"
-    return address._replace(host=here) if is_everywhere(address) else address
+def connect_address(address: Address) -> Address:
+    """Return the address that a local client uses to connect to a socket bound to `address`."""
+    loopback = "::1" if ":" in address.host else "127.0.0.1"
+    return address._replace(host=loopback) if is_everywhere(address) else address
 
 
-def _holder(found: list[tuple[Address, int | None]], wanted: Address) -> Process | None:
-    for bound, pid in found:
-        meet = bound.host == wanted.host or is_everywhere(bound) or is_everywhere(wanted)
-        if bound.port == wanted.port and meet:
+def _find_owner(sockets: list[tuple[Address, int | None]], wanted: Address) -> Process | None:
+    for bound, pid in sockets:
+        overlaps = bound.host == wanted.host or is_everywhere(bound) or is_everywhere(wanted)
+        if bound.port == wanted.port and overlaps:
             return Process(pid)
     return None
 
 
 def agents() -> Iterator[int]:
-    """The ids of the agents that run here, as far as this user may know."""
+    """Yield the process IDs of the agents on this host that the current user can see."""
     for each in psutil.process_iter(["cmdline"]):
         words = [word.rpartition("/")[2] for word in each.info["cmdline"] or ()]
-        by_verb = "agent" in words and "coterie" in words[: words.index("agent")]
-        if by_verb or "coterie.cli.child_agent" in words:
+        is_agent_command = "agent" in words and "coterie" in words[: words.index("agent")]
+        if is_agent_command or "coterie.cli.child_agent" in words:
             yield each.pid

@@ -1,4 +1,4 @@
-"""The live view of `coterie top`."""
+"""The full-screen display of `coterie top`."""
 
 from __future__ import annotations
 
@@ -18,46 +18,51 @@ from rich.table import Table
 from rich.text import Text
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
-from coterie.cli.diagnosis.usage import HEADER, POLL_SECONDS, Members, rows
+from coterie.cli.diagnosis.usage import HEADER, POLL_INTERVAL_SECONDS, Members, rows
 from coterie.cli.output import printable
 
-TYPED_MAX = 1024
-"""Bytes that are read at a time of what was typed."""
+MAX_INPUT_BYTES = 1024
+"""The maximum amount of keyboard input to read at a time."""
 
 STATE_WIDTH = len("suspect")
 STYLES = {"alive": "green", "suspect": "yellow", "failed": "red", "left": "dim"}
 
 
 def show(agent: Client, members: Members) -> int:
-    """Show what members use, a frame each second, until `q` or Ctrl-C."""
-    since = time.monotonic()
+    """Display the members' resource usage, refreshed every second, until `q` or Ctrl-C."""
+    last_response_time = time.monotonic()
     console = Console(highlight=False)
-    with _keys() as keys, Live(console=console, screen=True, auto_refresh=False) as live:
+    with (
+        _open_keyboard() as keyboard,
+        Live(console=console, screen=True, auto_refresh=False) as live,
+    ):
         try:
             live.update(_frame(members, members, ""), refresh=True)
-            while not keys.quit(POLL_SECONDS):
+            while not keyboard.wait_for_quit(POLL_INTERVAL_SECONDS):
                 before = members
                 try:
                     members = agent.get("v1", "top")["members"]
                 except (AgentUnreachableError, AgentProblemError) as error:
                     if isinstance(error, AgentProblemError) and error.status < 500:
                         raise
-                    lost = f"no answer for {time.monotonic() - since:.0f} s: {error}"
-                    live.update(_frame(before, before, lost), refresh=True)
+                    message = (
+                        f"no response for {time.monotonic() - last_response_time:.0f} s: {error}"
+                    )
+                    live.update(_frame(before, before, message), refresh=True)
                 else:
-                    since = time.monotonic()
+                    last_response_time = time.monotonic()
                     live.update(_frame(before, members, ""), refresh=True)
         except KeyboardInterrupt:
             pass
     return 0
 
 
-def _frame(before: Members, after: Members, trouble: str) -> Group:
+def _frame(before: Members, after: Members, error_message: str) -> Group:
     counts = Counter(member["state"] for member in after)
     head = Text.assemble(
         (time.strftime("%H:%M:%S"), "bold"),
         *((f"  {counts[state]} {state}", STYLES[state]) for state in STYLES if counts[state]),
-        "   q ends",
+        "   q to quit",
     )
     table = Table(box=None, pad_edge=False, header_style="bold")
     for number, name in enumerate(HEADER):
@@ -71,36 +76,36 @@ def _frame(before: Members, after: Members, trouble: str) -> Group:
         cells = [Text(printable(cell)) for cell in row]
         cells[1].stylize(STYLES[row[1]])
         table.add_row(*cells)
-    return Group(head, Text(trouble, "red"), table)
+    return Group(head, Text(error_message, "red"), table)
 
 
-class _Keys:
-    """What is typed while the view is shown."""
+class _Keyboard:
+    """Reads key presses while the display is active."""
 
-    def quit(self, seconds: float) -> bool:
-        """Wait for so long, and return early with True when `q` is typed."""
-        until = time.monotonic() + seconds
-        while (rest := until - time.monotonic()) > 0:
+    def wait_for_quit(self, seconds: float) -> bool:
+        """Wait up to `seconds` seconds. Return True as soon as `q` is pressed or stdin closes."""
+        deadline = time.monotonic() + seconds
+        while (remaining := deadline - time.monotonic()) > 0:
             if not sys.stdin.isatty():
-                time.sleep(rest)
-            elif select.select([sys.stdin], [], [], rest)[0]:
-                # Past the buffer of `sys.stdin`: an arrow is three bytes, and `select` sees no
-                # `q` that waits there behind them.
-                typed = os.read(sys.stdin.fileno(), TYPED_MAX)
-                if not typed or b"q" in typed.lower():
+                time.sleep(remaining)
+            elif select.select([sys.stdin], [], [], remaining)[0]:
+                # Bypass the buffer of `sys.stdin`. An arrow key sends three bytes, and `select`
+                # would not report a `q` that is buffered behind them.
+                pressed = os.read(sys.stdin.fileno(), MAX_INPUT_BYTES)
+                if not pressed or b"q" in pressed.lower():
                     return True
         return False
 
 
 @contextmanager
-def _keys() -> Iterator[_Keys]:
-    """Read single keys, and neither wait for a whole line nor show them."""
+def _open_keyboard() -> Iterator[_Keyboard]:
+    """Put the terminal in cbreak mode, so that keys are read immediately and are not echoed."""
     if not sys.stdin.isatty():
-        yield _Keys()
+        yield _Keyboard()
         return
     before = termios.tcgetattr(sys.stdin)
     tty.setcbreak(sys.stdin)
     try:
-        yield _Keys()
+        yield _Keyboard()
     finally:
         termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)

@@ -1,52 +1,61 @@
-"""What members use, as a table: `coterie top` compares two looks at their counts."""
+"""Builds the table of `coterie top`, computing rates from two samples of the members' counters."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from coterie.cli.output import natural
+from coterie.cli.output import natural_sort_key
 from coterie.node.durations import NS
 
-POLL_SECONDS = 1.0
-"""Seconds between two looks. Each asks all members."""
+POLL_INTERVAL_SECONDS = 1.0
+"""The time between samples. Each sample queries all members."""
 
 HEADER = ("NAME", "STATE", "RTT", "CPU", "MEMORY", "LATE", "IN/S", "OUT/S", "WRITES/S", "ENTRIES")
-"""`LATE` is by how much the timers of a member fired too late; `IN` and `OUT` count datagrams."""
+"""`LATE` is the mean delay of a member's timers. `IN/S` and `OUT/S` count datagrams."""
 
 Members = Sequence[Mapping[str, Any]]
 
 
 def rows(before: Members, after: Members) -> list[tuple[str, ...]]:
-    """A row for each member. Those that are not alive come first."""
-    former = {member["name"]: member["vitals"] for member in before}
-    ordered = sorted(after, key=lambda each: (each["state"] == "alive", natural(each["name"])))
-    return [_row(member, former.get(member["name"])) for member in ordered]
+    """Return one row per member, starting with the members that are not alive."""
+    previous = {member["name"]: member["vitals"] for member in before}
+    ordered = sorted(
+        after, key=lambda each: (each["state"] == "alive", natural_sort_key(each["name"]))
+    )
+    return [_row(member, previous.get(member["name"])) for member in ordered]
 
 
 def _row(member: Mapping[str, Any], before: Mapping[str, int] | None) -> tuple[str, ...]:
     rtt = "-" if member["rtt"] is None else f"{member['rtt'] * 1000:.1f}ms"
     now: Mapping[str, int] | None = member["vitals"]
-    named = (member["name"], member["state"], rtt)
+    identity = (member["name"], member["state"], rtt)
     if now is None:
-        return named + ("-",) * (len(HEADER) - len(named))
+        return identity + ("-",) * (len(HEADER) - len(identity))
     if before is None or before["cpu"] > now["cpu"] or now["clock"] <= before["clock"]:
-        rates = ("-",) * 5  # it has started again, or its clock went back
-        return (*named, rates[0], _size(now["memory"]), *rates[1:], f"{now['entries']:,}")
-    grown = {key: now[key] - before[key] for key in now}
-    seconds = grown["clock"] / NS
-    late = grown["late"] / max(grown["timers"], 1) / 1e6
+        # Rates are unknown if the member is new, has restarted, or its clock moved backward.
+        rates = ("-",) * 5
+        return (
+            *identity,
+            rates[0],
+            _format_mebibytes(now["memory"]),
+            *rates[1:],
+            f"{now['entries']:,}",
+        )
+    delta = {key: now[key] - before[key] for key in now}
+    seconds = delta["clock"] / NS
+    late = delta["late"] / max(delta["timers"], 1) / 1e6
     return (
-        *named,
-        f"{grown['cpu'] / grown['clock']:.1%}",
-        _size(now["memory"]),
+        *identity,
+        f"{delta['cpu'] / delta['clock']:.1%}",
+        _format_mebibytes(now["memory"]),
         f"{late:.1f}ms",
-        f"{grown['received'] / seconds:,.0f}",
-        f"{grown['sent'] / seconds:,.0f}",
-        f"{grown['writes'] / seconds:,.0f}",
+        f"{delta['received'] / seconds:,.0f}",
+        f"{delta['sent'] / seconds:,.0f}",
+        f"{delta['writes'] / seconds:,.0f}",
         f"{now['entries']:,}",
     )
 
 
-def _size(number: int) -> str:
-    return f"{number / 2**20:,.0f}M"
+def _format_mebibytes(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:,.0f}M"

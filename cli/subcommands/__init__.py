@@ -1,1 +1,1 @@
-"""The verbs of the command `coterie`."""
+"""The subcommands of `coterie`. `registry.py` maps each subcommand to its module."""

@@ -1,4 +1,4 @@
-"""Files of other programs, which are replaced as a whole where that is possible."""
+"""Updates a file that another program reads, atomically where the file system allows it."""
 
 from __future__ import annotations
 
@@ -10,76 +10,81 @@ from pathlib import Path
 from coterie.node.errors import NodeError
 from coterie.node.storage.atomic_file import WholeFile
 
-MODE = 0o644
-"""The mode of a new file."""
+NEW_FILE_MODE = 0o644
 
-FIXED = errno.EBUSY, errno.EXDEV, errno.EROFS, errno.EACCES, errno.EPERM
-"""Why a file can be written, and not be replaced: it is mounted, as in a container; its folder is
-read-only, or another user's; or its owner would change."""
+CANNOT_REPLACE_ERRNOS = errno.EBUSY, errno.EXDEV, errno.EROFS, errno.EACCES, errno.EPERM
+"""Errors which mean that a file cannot be replaced, although it may still be writable: the file is
+a mount point (common in containers), its directory is read-only or belongs to another user, or its
+owner cannot be preserved.
+"""
 
-ENDING = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
+TERMINATION_SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
 
 
-def check_place(path: Path) -> None:
-    """`NodeError` when there can be no such file."""
-    folder = os.path.dirname(os.path.realpath(path))
-    if not os.path.isdir(folder):
-        raise NodeError(f"{str(path)!r} cannot be written", why=f"there is no folder {folder!r}")
+def check_destination(path: Path) -> None:
+    """Raise `NodeError` if `path` has no parent directory or is not a regular file."""
+    directory = os.path.dirname(os.path.realpath(path))
+    if not os.path.isdir(directory):
+        raise NodeError(f"cannot write {str(path)!r}", why=f"no such directory: {directory!r}")
     if path.exists() and not path.is_file():
-        raise NodeError(f"{str(path)!r} is no file that could be replaced")
+        raise NodeError(f"cannot replace {str(path)!r}: it is not a regular file")
 
 
-def holds(path: Path, content: bytes) -> bool:
-    """Whether there is a file with this content."""
+def has_content(path: Path, content: bytes) -> bool:
     return path.is_file() and path.read_bytes() == content
 
 
 def write(path: Path, content: bytes) -> None:
-    """Give a file this content. Its owner and its mode stay."""
+    """Write `content` to `path`, preserving the owner and mode of an existing file."""
     if not path.is_file():
-        _substitute(path, content, None, MODE)
+        _replace_atomically(path, content, None, NEW_FILE_MODE)
         return
-    former = path.stat()
+    previous = path.stat()
     try:
-        _substitute(path, content, former, former.st_mode)
+        _replace_atomically(path, content, previous, previous.st_mode)
     except OSError as error:
-        if error.errno not in FIXED:
+        if error.errno not in CANNOT_REPLACE_ERRNOS:
             raise
         if os.access(path, os.W_OK):
             _write_in_place(path, content)
-        else:  # another user made it, in a folder of this one
-            _substitute(path, content, None, former.st_mode)
+        else:
+            # The file belongs to another user but the directory is ours, so replace the file
+            # without preserving its owner.
+            _replace_atomically(path, content, None, previous.st_mode)
 
 
-def _substitute(path: Path, content: bytes, former: os.stat_result | None, mode: int) -> None:
+def _replace_atomically(
+    path: Path, content: bytes, previous: os.stat_result | None, mode: int
+) -> None:
     file = WholeFile(path)
     try:
         file.write(content)
-        file.resemble(former, mode)
+        file.resemble(previous, mode)
         file.finish()
     finally:
         file.discard()
 
 
 def _write_in_place(path: Path, content: bytes) -> None:
-    """Write a file that cannot be replaced; it is as before when the disk has no room."""
-    former = path.read_bytes()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)  # not between two parts of it
+    """Overwrite a file that cannot be replaced. If writing fails, restore the old content."""
+    previous = path.read_bytes()
+    # Block termination signals, so that they cannot leave the file half written.
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, TERMINATION_SIGNALS)
     file = os.open(path, os.O_RDWR)
     try:
-        _fill(file, content)
+        _overwrite(file, content)
     except OSError:
-        _fill(file, former)
+        _overwrite(file, previous)
         raise
     finally:
         os.close(file)
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def _fill(file: int, content: bytes) -> None:
+def _overwrite(file: int, content: bytes) -> None:
     os.lseek(file, 0, os.SEEK_SET)
-    length, left = len(content), content
-    while left:
-        left = left[os.write(file, left) :]
+    length, remaining = len(content), content
+    while remaining:
+        remaining = remaining[os.write(file, remaining) :]
     os.ftruncate(file, length)
     os.fsync(file)

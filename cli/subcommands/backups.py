@@ -1,4 +1,4 @@
-"""The verbs that save all data in a file, and merge such a file."""
+"""The `backup` and `restore` subcommands."""
 
 from __future__ import annotations
 
@@ -6,34 +6,38 @@ import argparse
 import sys
 from contextlib import closing
 
-from coterie.cli.output import whole_output
-from coterie.cli.subcommands.common import Subparsers, add_verb, client, show
+from coterie.cli.output import require_complete_output
+from coterie.cli.subcommands.common import Subparsers, add_subcommand, client, show
 from coterie.node.storage.atomic_file import WholeFile
 
-TIMEOUT = 600.0
-"""Seconds without an answer, unless `--timeout` says otherwise: an agent that has a million entries
-may take a minute or two to merge as many."""
+BACKUP_TIMEOUT_SECONDS = 600.0
+"""The default for `--timeout`. An agent with a million entries can take a minute or two to merge a
+backup of the same size.
+"""
 
 
 def add(subparsers: Subparsers) -> None:
-    backup = add_verb(subparsers, "backup", run_backup, timeout=TIMEOUT)
-    backup.add_argument("file", metavar="FILE", help="on this machine; - is standard output")
-    restore = add_verb(subparsers, "restore", run_restore, timeout=TIMEOUT)
-    restore.add_argument("file", metavar="FILE", help="on this machine; - is standard input")
-    text = "write again what the backup has and is deleted now"
+    backup = add_subcommand(subparsers, "backup", run_backup, timeout=BACKUP_TIMEOUT_SECONDS)
+    backup.add_argument("file", metavar="FILE", help="local file to write, or - for stdout")
+    restore = add_subcommand(subparsers, "restore", run_restore, timeout=BACKUP_TIMEOUT_SECONDS)
+    restore.add_argument("file", metavar="FILE", help="local file to read, or - for stdin")
+    text = "also restore entries that were deleted after the backup was taken"
     restore.add_argument("--undelete", action="store_true", help=text)
-    text = "the cluster of the backup is gone: let this agent lower its bounded counters"
+    text = (
+        "take over the rights to decrement bounded counters; use this only if the cluster that"
+        " the backup came from no longer exists"
+    )
     restore.add_argument("--take-rights", action="store_true", help=text)
 
 
 def run_backup(args: argparse.Namespace) -> int:
-    """Save all data in a file (as it is at one moment, while the agent goes on).
+    """Save a snapshot of all data to a file (consistent, and taken while the agent runs).
 
-    The file gets its name when it is complete.
+    The file is written under a temporary name and renamed when it is complete.
     """
     with client(args) as agent, closing(agent.download("v1", "backup")) as blocks:
         if args.file == "-":
-            with whole_output("the backup"):
+            with require_complete_output("the backup"):
                 for block in blocks:
                     sys.stdout.buffer.write(block)
             return 0
@@ -49,16 +53,17 @@ def run_backup(args: argparse.Namespace) -> int:
 
 
 def run_restore(args: argparse.Namespace) -> int:
-    """Merge a backup: what was changed or deleted since then stays so."""
+    """Merge a backup into the cluster; newer changes and deletions are kept."""
     with (
         open(args.file, "rb") if args.file != "-" else sys.stdin.buffer as file,
         client(args) as agent,
     ):
-        chosen = {"undelete": args.undelete, "take_rights": args.take_rights}
-        query = {name: "true" for name, is_set in chosen.items() if is_set}
+        flags = {"undelete": args.undelete, "take_rights": args.take_rights}
+        query = {name: "true" for name, is_set in flags.items() if is_set}
         content = agent.upload(file, "v1", "restore", **query)
-    lines = [f"{content['undeleted']} deleted entries were written again"] if args.undelete else []
-    if number := content.get("left_out"):  # earlier agents leave out nothing
-        why = "they would be unpickled, and the file has no seal of this cluster"
-        lines.append(f"{number} values were left out ({why}); try: {content['remedy']}")
+    lines = [f"{content['undeleted']} deleted entries were restored"] if args.undelete else []
+    # Older agents never skip values, and do not send this field.
+    if skipped := content.get("left_out"):
+        why = "they would be unpickled, and the backup is not authenticated by this cluster"
+        lines.append(f"{skipped} values were skipped ({why}); try: {content['remedy']}")
     return show(args, content, "\n".join(lines))

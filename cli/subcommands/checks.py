@@ -1,29 +1,34 @@
-"""The verb `checks`: those of machines, which count for all services there."""
+"""The `checks` subcommand: host-level health checks, which affect every service on the host."""
 
 from __future__ import annotations
 
 import argparse
 import json
 
-from coterie.cli.subcommands.common import Subparsers, add_verb, read, show, show_table, write
-from coterie.cli.subcommands.services import STATUSES, add_kinds, add_maintenance, kind_of
+from coterie.cli.subcommands.common import Subparsers, add_subcommand, read, show, show_table, write
+from coterie.cli.subcommands.services import (
+    STATUSES,
+    add_check_options,
+    add_maintenance_options,
+    check_from_options,
+)
 
 
 def add(subparsers: Subparsers) -> None:
-    text = "what decides whether a machine and its services are healthy"
-    verb = add_verb(subparsers, "checks", run_list, text)
-    actions = verb.add_subparsers(metavar="ACTION")
-    add_verb(actions, "list", run_list, "print the checks of the machines of all members")
-    action = add_verb(actions, "register", run_register, writes=True)
+    text = "manage health checks that apply to all services on a host"
+    parser = add_subcommand(subparsers, "checks", run_list, text)
+    actions = parser.add_subparsers(metavar="ACTION")
+    add_subcommand(actions, "list", run_list, "list the host-level checks of all members")
+    action = add_subcommand(actions, "register", run_register, writes=True)
     action.add_argument("id")
-    add_kinds(action, required=True)
-    add_verb(actions, "deregister", run_deregister, writes=True).add_argument("id")
-    action = add_verb(actions, "report", run_report)
+    add_check_options(action, required=True)
+    add_subcommand(actions, "deregister", run_deregister, writes=True).add_argument("id")
+    action = add_subcommand(actions, "report", run_report)
     action.add_argument("id")
     action.add_argument("status", choices=STATUSES)
-    action.add_argument("output", nargs="?", default="", help="a line for people")
-    action = add_verb(actions, "maintenance", run_maintenance, writes=True)
-    add_maintenance(action)
+    action.add_argument("output", nargs="?", default="", help="a human-readable status message")
+    action = add_subcommand(actions, "maintenance", run_maintenance, writes=True)
+    add_maintenance_options(action)
 
 
 def run_list(args: argparse.Namespace) -> int:
@@ -36,23 +41,25 @@ def run_list(args: argparse.Namespace) -> int:
 
 
 def run_register(args: argparse.Namespace) -> int:
-    """Add a check of this agent's machine; the same id replaces it."""
-    return show(args, write(args, "PUT", *_path(args), body=json.dumps(kind_of(args))), "")
+    """Register a check for this agent's host; replaces a check with the same ID."""
+    return show(
+        args, write(args, "PUT", *_path(args), body=json.dumps(check_from_options(args))), ""
+    )
 
 
 def run_deregister(args: argparse.Namespace) -> int:
-    """Remove a check of this agent's machine."""
+    """Remove a check from this agent's host."""
     return show(args, write(args, "DELETE", *_path(args)), "")
 
 
 def run_report(args: argparse.Namespace) -> int:
-    """Say how this agent's machine is, for a check of the kind ttl."""
+    """Report the status of a TTL check on this agent's host."""
     body = json.dumps({"status": args.status, "output": args.output})
     return show(args, write(args, "PUT", *_path(args), "report", body=body), "")
 
 
 def run_maintenance(args: argparse.Namespace) -> int:
-    """Take all services of this agent out of what is healthy, until it is switched off again."""
+    """Put this agent's host in maintenance mode; its services are unhealthy until --off."""
     if args.off:
         return show(args, write(args, "DELETE", "v1", "maintenance"), "")
     body = json.dumps({"reason": args.reason})

@@ -1,4 +1,4 @@
-"""The verbs about the agent itself: its status, its leave, and waiting for a state."""
+"""The `info`, `digest`, `leave` and `wait` subcommands."""
 
 from __future__ import annotations
 
@@ -11,110 +11,121 @@ from functools import partial
 from typing import Any
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
-from coterie.cli.output import natural, print_json, printable, value_text
+from coterie.cli.output import format_value, natural_sort_key, print_json, printable
 from coterie.cli.subcommands.common import (
-    REQUEST_TIMEOUT,
+    REQUEST_TIMEOUT_SECONDS,
     Subparsers,
-    add_verb,
+    add_subcommand,
     client,
     read,
     show,
     write,
 )
-from coterie.cli.subcommands.parser import meant
+from coterie.cli.subcommands.parser import did_you_mean
 from coterie.node.errors import NodeError
 
-LINE_MAX = 66
-"""The characters of an object that stands on one line."""
+MAX_INLINE_OBJECT_CHARS = 66
+"""`coterie info` prints a longer object with one field per line."""
 
-POLL_SECONDS = 0.1
+POLL_INTERVAL_SECONDS = 0.1
 STATES = ("alive", "suspect", "failed", "left")
 
-LEAVE_TIMEOUT = 15.0
-"""Seconds to wait for an agent to leave, beside its `handover`: with the profile `wan` it takes ten
-if no member answers.
+LEAVE_TIMEOUT_SECONDS = 15.0
+"""How long to wait for an agent to leave, in addition to its `handover` time. With the `wan`
+profile, leaving takes ten seconds if no member responds.
 """
 
 
 def add(subparsers: Subparsers) -> None:
-    add_verb(subparsers, "info", run_info)
-    add_verb(subparsers, "digest", run_digest)
-    leave = add_verb(subparsers, "leave", run_leave, timeout=LEAVE_TIMEOUT)
+    add_subcommand(subparsers, "info", run_info)
+    add_subcommand(subparsers, "digest", run_digest)
+    leave = add_subcommand(subparsers, "leave", run_leave, timeout=LEAVE_TIMEOUT_SECONDS)
     leave.set_defaults(defaults={"output": "table"})
-    wait = add_verb(subparsers, "wait", run_wait, timeout=30.0)
+    wait = add_subcommand(subparsers, "wait", run_wait, timeout=30.0)
     text = (
-        "members=3: three members are alive; members=3+: three or more are; converged: all"
-        " hold the same data; ready: this agent is, as /readyz says; state:web-2=failed: a member"
-        " is alive, suspect, failed or left"
+        "members=N (exactly N members are alive), members=N+ (at least N are alive), converged"
+        " (all members have the same data), ready (the agent passes /readyz), or"
+        " state:NAME=STATE (the member NAME is alive, suspect, failed or left)"
     )
     wait.add_argument(
-        "--for", dest="condition", metavar="CONDITION", type=condition, required=True, help=text
+        "--for",
+        dest="condition",
+        metavar="CONDITION",
+        type=parse_condition,
+        required=True,
+        help=text,
     )
 
 
 def run_info(args: argparse.Namespace) -> int:
-    """Show the agent: its address, traffic and missing members."""
+    """Show the agent's status (address, traffic and missing members)."""
     content = read(args, "v1", "status")
     if args.output == "json":
         print_json(content)
         return 0
-    view = content["quorum"]
-    content["quorum"] = f"{view['state']}, {view['present']} of {view['expected']} are there"
+    quorum = content["quorum"]
+    content["quorum"] = f"{quorum['state']}, {quorum['present']} of {quorum['expected']} present"
     for key, value in content.items():
-        if isinstance(value, Mapping) and len(_listed(value)) > LINE_MAX:
+        if isinstance(value, Mapping) and len(_format_inline(value)) > MAX_INLINE_OBJECT_CHARS:
             print(f"{key}:")
             for name, part in value.items():
-                print(f"  {name + ':':<26} {_listed(part)}")
+                print(f"  {name + ':':<26} {_format_inline(part)}")
             continue
-        print(f"{key + ':':<12} {_listed(value)}")
-        if key == "quorum" and (missing := sorted(view.get("missing", ()), key=natural)):
+        print(f"{key + ':':<12} {_format_inline(value)}")
+        if key == "quorum" and (missing := sorted(quorum.get("missing", ()), key=natural_sort_key)):
             print(f"{'missing:':<12} {', '.join(map(printable, missing))}")
-            print(f"{'':<12} if they will not return: coterie force-leave {shlex.join(missing)}")
+            command = f"coterie force-leave {shlex.join(missing)}"
+            print(f"{'':<12} if they are gone permanently, run: {command}")
     return 0
 
 
-def _listed(value: Any) -> str:
-    """A value for a person: an object as its names and values."""
+def _format_inline(value: Any) -> str:
+    """Format `value` on one line, writing an object as comma-separated names and values."""
     if isinstance(value, Mapping):
-        return ", ".join(f"{printable(key)} {_listed(part)}" for key, part in value.items()) or "-"
-    return printable(value) if isinstance(value, str) else value_text(value)
+        return (
+            ", ".join(f"{printable(key)} {_format_inline(part)}" for key, part in value.items())
+            or "-"
+        )
+    return printable(value) if isinstance(value, str) else format_value(value)
 
 
 def run_digest(args: argparse.Namespace) -> int:
-    """Print a hash of the data (equal on two agents exactly when their data is)."""
+    """Print a hash of all data (two agents have the same hash exactly when their data is equal)."""
     content = read(args, "v1", "digest")
     return show(args, content, content["digest"])
 
 
 def run_leave(args: argparse.Namespace) -> int:
-    """Make the agent leave the cluster and end; without --timeout, wait for its handover too."""
+    """Make the agent leave the cluster and exit; by default, also waits for its handover."""
     if args.timeout is None:
-        args.timeout = LEAVE_TIMEOUT
+        args.timeout = LEAVE_TIMEOUT_SECONDS
         args.timeout += read(args, "v1", "status").get("handover", 0.0)
     content = write(args, "POST", "v1", "leave")
     return show(args, content, f"{content['name']} has left")
 
 
-def condition(text: str) -> tuple[str, Callable[[Client], str]]:
-    """The condition of ``--for``: its text, and a function that asks an agent why it does not hold;
-    empty when it does.
+def parse_condition(text: str) -> tuple[str, Callable[[Client], str]]:
+    """Parse the value of `--for`, and return the original text and a check function.
+
+    The check function queries an agent. It returns "" if the condition holds, and otherwise the
+    reason why it does not.
     """
-    subject, _, value = text.rpartition("=")  # the name of a member may have a "=" in it
+    # Split at the last "=", because a member name may contain one.
+    subject, _, value = text.rpartition("=")
     word, value = text.strip().lower(), value.strip().lower()
     if word == "converged":
-        return text, _apart
+        return text, _check_converged
     if word == "ready":
-        return text, unready
+        return text, _check_ready
     if subject.strip().lower() == "members" and re.fullmatch("[0-9]+[+]?", value):
-        return text, partial(_not_as_many, int(value.rstrip("+")), value.endswith("+"))
+        return text, partial(_check_member_count, int(value.rstrip("+")), value.endswith("+"))
     if subject.lower().startswith("state:") and value in STATES:
-        return text, partial(_in_another_state, subject[len("state:") :], value)
+        return text, partial(_check_member_state, subject[len("state:") :], value)
     form = f"members=N, members=N+, converged, ready or state:NAME={'|'.join(STATES)}"
-    raise argparse.ArgumentTypeError(f"{text!r} is not of the form {form}")
+    raise argparse.ArgumentTypeError(f"invalid condition {text!r}: expected {form}")
 
 
-def unready(agent: Client) -> str:
-    """Why the agent may lack data of the other members, as /readyz says."""
+def _check_ready(agent: Client) -> str:
     try:
         agent.get("readyz")
     except AgentProblemError as problem:
@@ -124,58 +135,52 @@ def unready(agent: Client) -> str:
     return ""
 
 
-def is_ready(agent: Client) -> bool:
-    """Whether the agent has the data of the other members."""
-    return not unready(agent)
-
-
-def _apart(agent: Client) -> str:
+def _check_converged(agent: Client) -> str:
     if agent.get("v1", "status")["converged"] is True:
         return ""
-    return "the members hold different data; try: coterie doctor"
+    return "the members have different data; try: run `coterie doctor`"
 
 
-def _not_as_many(number: int, more: bool, agent: Client) -> str:  # by `partial`
-    alive = list(_states(agent).values()).count("alive")
-    if alive == number or (more and alive > number):
+def _check_member_count(number: int, allow_more: bool, agent: Client) -> str:
+    alive = list(_member_states(agent).values()).count("alive")
+    if alive == number or (allow_more and alive > number):
         return ""
-    remedy = f"--for members={number}+" if alive > number else "coterie members"
-    return f"{alive} {'is' if alive == 1 else 'are'} alive; try: {remedy}"
+    remedy = f"use --for members={number}+" if alive > number else "run `coterie members`"
+    return f"{alive} {'member is' if alive == 1 else 'members are'} alive; try: {remedy}"
 
 
-def _in_another_state(name: str, state: str, agent: Client) -> str:
-    states = _states(agent)
+def _check_member_state(name: str, state: str, agent: Client) -> str:
+    states = _member_states(agent)
     if states.get(name) == state:
         return ""
     if name in states:
         return f"{name} is {states[name]}"
-    near = meant(name, [*states])
-    return f"there is no member {name!r}{near}; try: coterie members"
+    hint = did_you_mean(name, [*states])
+    return f"unknown member {name!r}{hint}; try: run `coterie members`"
 
 
-def _states(agent: Client) -> dict[str, str]:
-    """The states of all members, by name."""
+def _member_states(agent: Client) -> dict[str, str]:
     return {each["name"]: each["state"] for each in agent.get("v1", "members")["members"]}
 
 
 def run_wait(args: argparse.Namespace) -> int:
-    """Wait until something is true; exit code 1 when the time is up.
+    """Wait until a cluster condition holds; exits with 1 on timeout.
 
-    An agent that cannot be reached may still be starting.
+    Connection errors are retried until the timeout, because the agent may still be starting.
     """
-    spelling, missing = args.condition
+    condition_text, check = args.condition
     deadline = time.monotonic() + args.timeout
-    why = ""
+    reason = ""
     while True:
         unreachable = None
         try:
-            with client(args, REQUEST_TIMEOUT) as agent:
-                if not (why := missing(agent)):
+            with client(args, REQUEST_TIMEOUT_SECONDS) as agent:
+                if not (reason := check(agent)):
                     return 0
         except AgentUnreachableError as error:
             unreachable = error
         if time.monotonic() > deadline:
             raise unreachable or NodeError(
-                f"{spelling} did not hold within {args.timeout:g} s: {why}"
+                f"{condition_text} did not hold within {args.timeout:g} s: {reason}"
             )
-        time.sleep(POLL_SECONDS)
+        time.sleep(POLL_INTERVAL_SECONDS)

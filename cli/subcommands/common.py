@@ -1,4 +1,4 @@
-"""Shared by the verbs that talk to an agent: their options, the request, the printed answer."""
+"""Helpers for subcommands that talk to an agent: shared options, requests and output."""
 
 from __future__ import annotations
 
@@ -9,105 +9,119 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from coterie.agent.client import DEFAULT_AGENT, Client
-from coterie.cli.output import WHEN, is_terminal, print_json, print_table, printable
+from coterie.cli.output import COLOR_MODES, is_terminal, print_json, print_table, printable
 from coterie.node.durations import seconds
 from coterie.node.errors import NodeError
 
-Subparsers = Any  # argparse keeps the type of this private
+# The real type is private to argparse.
+Subparsers = Any
 Run = Callable[[argparse.Namespace], int]
 
-REQUEST_TIMEOUT = 5.0
+REQUEST_TIMEOUT_SECONDS = 5.0
 
-TIMEOUT_MAX = 365 * 86400.0
-"""The longest `--timeout` in seconds: some systems count no further than a few centuries."""
+MAX_DURATION_SECONDS = 365 * 86400.0
+"""The maximum for `--timeout`. On some systems, timeouts overflow at a few centuries."""
 
 
 class UsageError(NodeError):
-    """The command line makes no sense. No request was sent."""
+    """The command line is invalid. No request was sent."""
 
 
-def add_group(subparsers: Subparsers, verb: str, text: str) -> Subparsers:
-    """Add a verb that is followed by an action, and return the parsers of its actions."""
-    parser = subparsers.add_parser(verb, help=text, description=text)
+def add_group(subparsers: Subparsers, name: str, text: str) -> Subparsers:
+    """Add a subcommand that requires an action, and return the subparsers for its actions."""
+    parser = subparsers.add_parser(name, help=text, description=text)
     return parser.add_subparsers(metavar="ACTION", required=True)
 
 
-def add_verb(
+def add_subcommand(
     subparsers: Subparsers,
-    verb: str,
+    name: str,
     run: Run,
     text: str | None = None,
     *,
-    timeout: float | None = REQUEST_TIMEOUT,
+    timeout: float | None = REQUEST_TIMEOUT_SECONDS,
     writes: bool = False,
 ) -> argparse.ArgumentParser:
-    """Add a verb or an action, with the options that all have. Its help is `text`, or the first
-    paragraph of the docstring of `run`. One that runs until it is interrupted has no time-out.
+    """Add a subcommand or action with the global options, and return its parser.
+
+    Args:
+        subparsers: Where to add the subcommand.
+        name: The name that the user types.
+        run: The function that executes the subcommand and returns the exit code.
+        text: The help text. Defaults to the first paragraph of the docstring of `run`.
+        timeout: The default for `--timeout`, in seconds. None omits the option, for subcommands
+            that run until they are interrupted.
+        writes: Whether to add the `--acks` option.
     """
     if text is None:
-        said = " ".join((run.__doc__ or "").partition("\n\n")[0].split())
-        text = said[:1].lower() + said[1:].removesuffix(".")
-    parser: argparse.ArgumentParser = subparsers.add_parser(verb, help=text, description=text)
+        summary = " ".join((run.__doc__ or "").partition("\n\n")[0].split())
+        text = summary[:1].lower() + summary[1:].removesuffix(".")
+    parser: argparse.ArgumentParser = subparsers.add_parser(name, help=text, description=text)
     add_options(parser, argparse.SUPPRESS, timeout)
     parser.set_defaults(defaults={"output": "table", "timeout": timeout})
     if writes:
-        text = "return when that many members hold the change, this agent included"
+        text = "wait until this many members have the change, including the agent"
         parser.add_argument("--acks", metavar="N|majority|all", help=text)
     parser.set_defaults(run=run)
     return parser
 
 
 def add_options(
-    parser: argparse.ArgumentParser, default: Any = None, timeout: float | None = REQUEST_TIMEOUT
+    parser: argparse.ArgumentParser,
+    default: Any = None,
+    timeout: float | None = REQUEST_TIMEOUT_SECONDS,
 ) -> None:
-    """Add the options for talking to an agent. A verb has them with `SUPPRESS` as their default, so
-    that those before the verb are kept.
+    """Add the global options, which select the agent and the output format.
+
+    Subcommands pass `argparse.SUPPRESS` as `default`, so that they do not overwrite values given
+    before the subcommand.
     """
     agent = os.environ.get("COTERIE_AGENT") or DEFAULT_AGENT
-    where = f"host:port, https://host:port or unix:PATH (default: {agent})"
-    text = f"the agent to talk to: {where}"
+    forms = f"host:port, https://host:port or unix:PATH (default: {agent})"
+    text = f"address of the agent: {forms}"
     parser.add_argument("--agent", metavar="ADDRESS", default=default, help=text)
     for name, text in (
-        ("ca", "the authority of an https:// agent (default: those that this system trusts)"),
-        ("cert", "a certificate for an agent that asks for one"),
-        ("key", "its key (default: in the file of --cert)"),
-        ("token", "the token for an agent that asks for one (default: that in COTERIE_TOKEN)"),
+        ("ca", "CA certificate for verifying an https:// agent (default: the system's CAs)"),
+        ("cert", "client certificate, if the agent requires mutual TLS"),
+        ("key", "private key of the client certificate (default: read from the --cert file)"),
+        ("token", "file with an API token, if the agent requires one (default: $COTERIE_TOKEN)"),
     ):
         flag = f"--{name}-file" if name == "token" else f"--{name}"
-        parser.add_argument(  # many verbs have an argument `key`
-            flag, metavar="FILE", dest=f"{name}_file", default=default, help=text
-        )
-    text = "print a table (default), or the objects of the HTTP interface"
+        # The suffix keeps `--key` from colliding with the `key` argument of many subcommands.
+        parser.add_argument(flag, metavar="FILE", dest=f"{name}_file", default=default, help=text)
+    text = "output format: a table (default), or the JSON of the HTTP API"
     add_output(parser, text, default)
-    text = "auto (default): in a terminal, unless NO_COLOR is set"
-    parser.add_argument("--color", choices=WHEN, default=default, help=text)
+    text = "when to use color (default: auto, on a terminal unless NO_COLOR is set)"
+    parser.add_argument("--color", choices=COLOR_MODES, default=default, help=text)
     if timeout is not None:
-        text = "how long to wait, like 2s or 500ms"
+        text = "maximum time to wait, such as 2s or 500ms"
         text += "" if default is None else f" (default: {timeout:g}s)"
-        parser.add_argument("--timeout", metavar="TIME", type=time_of, default=default, help=text)
+        parser.add_argument(
+            "--timeout", metavar="TIME", type=parse_duration, default=default, help=text
+        )
 
 
 def add_output(
     parser: argparse.ArgumentParser, text: str | None, default: Any = argparse.SUPPRESS
 ) -> None:
-    """Add the option for JSON."""
+    """Add the `-o`/`--output` option, with `text` as its help."""
     choices = ("json", "table")
     parser.add_argument("-o", "--output", choices=choices, default=default, help=text)
 
 
-def time_of(text: str) -> float:
-    """The type of an option that is a length of time, in seconds."""
+def parse_duration(text: str) -> float:
+    """Convert an argument such as `2s` or `500ms` to seconds."""
     try:
-        time = seconds(text)
+        duration = seconds(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
-    if time > TIMEOUT_MAX:
-        raise argparse.ArgumentTypeError(f"{text!r} is longer than a year")
-    return time
+    if duration > MAX_DURATION_SECONDS:
+        raise argparse.ArgumentTypeError(f"duration must be at most one year, got {text!r}")
+    return duration
 
 
 def pair(text: str, form: str = "KEY=VALUE") -> tuple[str, str]:
-    """Two texts with a ``=`` between them; `form` is what an error calls them."""
+    """Split a `KEY=VALUE` argument. `form` describes the expected format in the error message."""
     key, equals, value = text.partition("=")
     if not (key and equals):
         raise argparse.ArgumentTypeError(f"{text!r} is not {form}")
@@ -115,8 +129,10 @@ def pair(text: str, form: str = "KEY=VALUE") -> tuple[str, str]:
 
 
 def client(args: argparse.Namespace, timeout: float | None = None) -> Client:
-    """A client of the agent in ``--agent``, else in ``COTERIE_AGENT``, else on the default port.
-    ``http://`` may be left out, and with a certificate ``https://``.
+    """Create a client for the agent given by `--agent`, `COTERIE_AGENT` or the default address.
+
+    An address without a scheme uses `https://` if any TLS option is given, and `http://` otherwise.
+    `timeout` overrides `--timeout`.
     """
     agent = args.agent or os.environ.get("COTERIE_AGENT") or DEFAULT_AGENT
     files = {name: getattr(args, f"{name}_file") for name in ("ca", "cert", "key")}
@@ -124,30 +140,31 @@ def client(args: argparse.Namespace, timeout: float | None = None) -> Client:
         agent = f"{'https' if any(files.values()) else 'http'}://{agent}"
     timeout = args.timeout if timeout is None else timeout
     if not timeout:
-        raise UsageError("no agent answers within 0 s", remedy="--timeout 5s")
+        raise UsageError("--timeout must be greater than 0", remedy="pass --timeout 5s")
     try:
-        return Client(agent, timeout=timeout, token=token(args.token_file), **files)
+        return Client(agent, timeout=timeout, token=read_token(args.token_file), **files)
     except ValueError as error:
         raise UsageError(str(error)) from None
 
 
-def token(path: str | None) -> str | None:
-    """The token in a file, else in the environment, without the white space around it."""
+def read_token(path: str | None) -> str | None:
+    """Read the API token from the file `path`, or from `COTERIE_TOKEN` if `path` is None."""
     if path is None:
         return os.environ.get("COTERIE_TOKEN", "").strip() or None
     try:
         with open(path, encoding="utf-8-sig") as file:
             text = file.read().strip()
     except (OSError, ValueError) as error:
-        why = getattr(error, "strerror", None) or "it is not text"
+        why = getattr(error, "strerror", None) or "not a text file"
         raise UsageError(f"cannot read {path!r}", why=why) from None
     if len(text.split()) != 1:
-        remedy = "a file with the token alone, which `coterie token new` shows"
-        raise UsageError(f"{path!r} has no token", remedy=remedy)
+        remedy = "use a file that contains only the token printed by `coterie token new`"
+        raise UsageError(f"{path!r} must contain exactly one token", remedy=remedy)
     return text
 
 
 def read(args: argparse.Namespace, *path: str, **query: str | None) -> dict[str, Any]:
+    """Send a GET request to the agent and return the decoded response."""
     with client(args) as agent:
         return agent.get(*path, **query)
 
@@ -159,16 +176,19 @@ def write(
     body: str | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
-    """Change something. With ``--acks``, wait until that many members hold it, or time is up."""
+    """Send a write request to the agent and return the decoded response.
+
+    With `--acks`, the agent responds when enough members have the change or the timeout expires.
+    """
     acks, ttl = getattr(args, "acks", None), getattr(args, "ttl", None)
     if acks is not None:
         query = {"acks": acks, "ttl": ttl}
-        return ask_long(args, method, *path, body=body, query=query, headers=headers)
+        return blocking_request(args, method, *path, body=body, query=query, headers=headers)
     with client(args) as agent:
         return agent.request(method, *path, body=body, query={"ttl": ttl}, headers=headers)
 
 
-def ask_long(
+def blocking_request(
     args: argparse.Namespace,
     method: str,
     *path: str,
@@ -176,16 +196,19 @@ def ask_long(
     query: Mapping[str, Any] = {},
     headers: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
-    """Ask for something that may take the whole time-out; the answer needs some more."""
+    """Send a request that the agent may block on for the full `--timeout`.
+
+    The client waits a little longer than the agent, so that the response has time to arrive.
+    """
     query = {**query, "timeout": f"{args.timeout}s"}
-    with client(args, args.timeout + REQUEST_TIMEOUT) as agent:
+    with client(args, args.timeout + REQUEST_TIMEOUT_SECONDS) as agent:
         return agent.request(method, *path, body=body, query=query, headers=headers)
 
 
 def show_table(
     args: argparse.Namespace, content: Any, header: Sequence[str], rows: Iterable[Sequence[str]]
 ) -> int:
-    """Print the answer as JSON if that was asked for, else these rows."""
+    """Print `content` as JSON with `-o json`, or else `rows` as a table. Returns exit code 0."""
     if args.output == "json":
         print_json(content)
     else:
@@ -194,8 +217,10 @@ def show_table(
 
 
 def show(args: argparse.Namespace, content: dict[str, Any], text: str) -> int:
-    """Print the answer as JSON if that was asked for, else the text. A terminal gets its lines
-    without control characters, which are data and no commands.
+    """Print `content` as JSON with `-o json`, or else `text`. Returns exit code 0.
+
+    On a terminal, control characters are escaped so that stored data cannot inject escape
+    sequences.
     """
     if args.output == "json":
         print_json(content)

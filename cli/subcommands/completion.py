@@ -1,7 +1,8 @@
-"""The verb `completion`: what a shell offers at Tab.
+"""The `completion` subcommand: tab completion for bash, zsh and fish.
 
-The script for a shell calls this verb again at each Tab, with the words after `--`. So all shells
-offer the same: verbs, actions and options as the parser has them, and names that the agent knows.
+On every Tab, the shell script runs this subcommand again with the current command line after `--`.
+All shells therefore get the same candidates: subcommands, actions and options from the parser, and
+names of members, data and topics from the agent.
 """
 
 from __future__ import annotations
@@ -9,22 +10,27 @@ from __future__ import annotations
 import argparse
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from coterie.agent.http.operations import TYPES
-from coterie.cli.output import brief, printable
+from coterie.cli.output import printable, shorten_help
+from coterie.cli.subcommands.argparse_internals import (
+    options_by_flag,
+    positional_arguments,
+    subcommand_help_entries,
+)
 from coterie.cli.subcommands.common import Subparsers, client
 from coterie.node.errors import NodeError
 
-FILES = 4
-"""The exit code that tells a shell to offer files."""
+EXIT_COMPLETE_FILES = 4
+"""The exit code that makes the shell script fall back to completing file names."""
 
-ANSWER_SECONDS_MAX = 0.5
-"""Limit on the seconds that the agent has for its names: a person waits."""
+LOOKUP_TIMEOUT_SECONDS = 0.5
+"""The timeout for fetching names from the agent. It is short because the user is waiting."""
 
-KEYS_MAX = 1000
-"""The most keys that are offered at a time: shells show no more without a question."""
+MAX_COMPLETED_KEYS = 1000
+"""The maximum number of map keys to offer. Shells ask for confirmation before showing more."""
 
 SCRIPTS = {
     "bash": """\
@@ -69,47 +75,48 @@ complete -c coterie -f -a '(__coterie)'
 }
 
 Candidates = dict[str, str]
-"""What may come next, and what it is."""
+"""Maps each possible completion to its description."""
 
 
 def add(subparsers: Subparsers) -> None:
-    text = "print what makes a shell complete `coterie` at Tab"
+    text = "print a tab-completion script for bash, zsh or fish"
     description = f"""{text}:
   bash: eval "$(coterie completion bash)" in ~/.bashrc
   zsh:  eval "$(coterie completion zsh)" in ~/.zshrc, after compinit
   fish: coterie completion fish > ~/.config/fish/completions/coterie.fish"""
-    verb = subparsers.add_parser(
+    parser = subparsers.add_parser(
         "completion",
         help=text,
         description=description,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    verb.add_argument("shell", choices=SCRIPTS, help="the shell")
-    verb.set_defaults(run=run_completion, command=())
+    parser.add_argument("shell", choices=SCRIPTS, help="the shell to print the script for")
+    parser.set_defaults(run=run_completion, command=())
 
 
 def run_completion(args: argparse.Namespace) -> int:
-    """Print the script; or what may come next, one line each, as its shell wants it."""
+    """Print the completion script or, if a command line follows `--`, one candidate per line."""
     if not args.command:
         print(SCRIPTS[args.shell], end="")
         return 0
     *words, last = args.command
     quote = ""
-    if args.shell == "bash":  # only the whole line has the words as they were typed
+    # bash splits words at characters such as ":", so parse the full line instead.
+    if args.shell == "bash":
         words, quote = split(last)
     elif args.shell == "fish":
         words += split(f"coterie {last}")[0]
     else:
         words.append(last)
-    found = candidates(words)
-    if found is None:
-        return FILES
-    begun = words[-1]
-    for word, text in found.items():
-        if not word.startswith(begun) or not word.isprintable():
+    completions = candidates(words)
+    if completions is None:
+        return EXIT_COMPLETE_FILES
+    prefix = words[-1]
+    for word, text in completions.items():
+        if not word.startswith(prefix) or not word.isprintable():
             continue
         if args.shell == "bash":
-            print(for_bash(word, begun, quote, args.command[0]))
+            print(quote_for_bash(word, prefix, quote, args.command[0]))
         elif args.shell == "zsh":
             print(re.sub(r"([\\:])", r"\\\1", word) + f":{printable(text)}")
         else:
@@ -118,142 +125,151 @@ def run_completion(args: argparse.Namespace) -> int:
 
 
 def split(line: str) -> tuple[list[str], str]:
-    """The words of a command line after the first, the last one as far as it was typed; and the
-    quote that is open.
+    """Split a partial command line into its arguments and the unclosed quote, if any.
+
+    The program name is dropped. The last argument is the word being completed, and may be empty.
     """
     for quote in "", '"', "'":
         try:
             words = shlex.split(line + quote)
         except ValueError:
             continue
+        # If one more character would start a new word, the cursor is after a space.
         if not quote and shlex.split(f"{line}x") != [*words[:-1], f"{words[-1]}x"]:
             words.append("")
         return words[1:], quote
     return [""], ""
 
 
-def for_bash(word: str, begun: str, quote: str, breaks: str) -> str:
-    """The part of a word that bash puts in. It keeps what was typed up to a `:` or `=`."""
-    kept = 0
+def quote_for_bash(word: str, prefix: str, quote: str, breaks: str) -> str:
+    """Return the escaped part of `word` that bash should insert.
+
+    Outside quotes, bash keeps `prefix` up to its last `:` or `=` if that character is in `breaks`
+    (`COMP_WORDBREAKS`), so the result omits that part.
+    """
+    start = 0
     if not quote:
-        kept = max((begun.rfind(c) + 1 for c in ":=" if c in breaks), default=0)
-        return re.sub(r"([^\w@%+=:,./-])", r"\\\1", word[kept:])
+        start = max((prefix.rfind(c) + 1 for c in ":=" if c in breaks), default=0)
+        return re.sub(r"([^\w@%+=:,./-])", r"\\\1", word[start:])
     return word.replace("'", r"'\''") if quote == "'" else re.sub(r'(["$`\\])', r"\\\1", word)
 
 
 def candidates(words: Sequence[str]) -> Candidates | None:
-    """What may follow all but the last of these words; None for files."""
-    from coterie.cli.subcommands.parser import parser, words_of
+    """Return the candidates for the last of `words`, or None to complete file names."""
+    from coterie.cli.subcommands.parser import build_parser, skip_global_options
 
     before = words[1 if words[0] == "help" else 0 : -1]
-    place = Place(parser(next(iter(words_of(before)), "")))
+    cursor = Cursor(build_parser(next(iter(skip_global_options(before)), "")))
     for word in before:
-        place.pass_by(word)
-    return place.offered(words[-1])
+        cursor.advance(word)
+    return cursor.complete(words[-1])
 
 
-class Place:
-    """A place in a command line: which parser reads the next word, and as what."""
+class Cursor:
+    """Tracks a position in a command line: the active parser and the argument that comes next."""
 
     def __init__(self, parser: argparse.ArgumentParser) -> None:
-        self._verbs: list[str] = []
-        self._given: dict[str, str] = {}
-        """Options and arguments by their names in the parser."""
-        self._command = False
+        self._subcommands: list[str] = []
+        self._values_by_dest: dict[str, str] = {}
+        """The values of the options and positional arguments seen so far."""
+        self._after_separator = False
         self._enter(parser)
 
     def _enter(self, parser: argparse.ArgumentParser) -> None:
         self._parser = parser
-        self._arguments = parser._get_positional_actions()
-        self._option: argparse.Action | None = None
+        self._arguments = positional_arguments(parser)
+        self._pending_option: argparse.Action | None = None
 
-    def pass_by(self, word: str) -> None:
-        """Go on behind this word."""
-        if self._option is not None:
-            self._given[self._option.dest] = word
-            self._option = None
+    def advance(self, word: str) -> None:
+        """Move past the complete argument `word`."""
+        if self._pending_option is not None:
+            self._values_by_dest[self._pending_option.dest] = word
+            self._pending_option = None
         elif word == "--":
-            self._command = True
+            self._after_separator = True
         elif word.startswith("-") and len(word) > 1:
             name, equals, value = word.partition("=")
-            option = self._parser._option_string_actions.get(name)
+            option = options_by_flag(self._parser).get(name)
             if option is not None and equals:
-                self._given[option.dest] = value
+                self._values_by_dest[option.dest] = value
             elif option is not None and option.nargs != 0:
-                self._option = option
+                self._pending_option = option
         elif self._arguments:
             argument = self._arguments[0]
-            if isinstance(argument, argparse._SubParsersAction):
-                self._verbs.append(word)
-                if word in argument.choices:
+            if argument.nargs == argparse.PARSER:
+                self._subcommands.append(word)
+                if isinstance(argument.choices, Mapping) and word in argument.choices:
                     self._enter(argument.choices[word])
                 else:
                     self._arguments = []
                 return
-            self._given[argument.dest] = word
+            self._values_by_dest[argument.dest] = word
             if argument.nargs not in ("+", "*"):
                 self._arguments = self._arguments[1:]
 
-    def offered(self, begun: str) -> Candidates | None:
-        """What may come here; None for files."""
-        if self._command:
+    def complete(self, prefix: str) -> Candidates | None:
+        """Return the candidates at this position, or None to complete file names."""
+        if self._after_separator:
             return None
-        if self._option is not None:
-            return self._values(self._option, begun)
-        if begun.startswith("-"):
+        if self._pending_option is not None:
+            return self._complete_value(self._pending_option, prefix)
+        if prefix.startswith("-"):
             return {
-                name: brief(action.help)
-                for name, action in self._parser._option_string_actions.items()
+                name: shorten_help(action.help)
+                for name, action in options_by_flag(self._parser).items()
                 if name.startswith("--") and action.help != argparse.SUPPRESS
             }
-        return self._values(self._arguments[0], begun) if self._arguments else {}
+        return self._complete_value(self._arguments[0], prefix) if self._arguments else {}
 
-    def _values(self, action: argparse.Action, begun: str) -> Candidates | None:
-        if isinstance(action, argparse._SubParsersAction):
-            return {each.dest: brief(each.help) for each in action._choices_actions}
+    def _complete_value(self, action: argparse.Action, prefix: str) -> Candidates | None:
+        if action.nargs == argparse.PARSER:
+            entries = subcommand_help_entries(self._parser)
+            return {entry.dest: shorten_help(entry.help) for entry in entries}
         if action.choices is not None:
             return dict.fromkeys(map(str, action.choices), "")
         if action.metavar in ("FILE", "DIR"):
             return None
         try:
-            return self._known(action.dest, begun)
+            return self._complete_from_agent(action.dest, prefix)
         except (NodeError, ValueError, KeyError):
             return {}
 
-    def _known(self, dest: str, begun: str) -> Candidates:
-        """Names that the agent knows, for an argument or option."""
-        where = f"{self._verbs[0] if self._verbs else ''} {dest}"
-        if where in MEMBERS:
-            members = self._ask("members")["members"]
+    def _complete_from_agent(self, dest: str, prefix: str) -> Candidates:
+        """Fetch the candidates for the argument `dest` from the agent."""
+        argument = f"{self._subcommands[0] if self._subcommands else ''} {dest}"
+        if argument in MEMBER_ARGUMENTS:
+            members = self._get("members")["members"]
             return {member["name"]: member["state"] for member in members}
-        if where in NAMES:
-            kind = NAMES[where]
-            names: Candidates = self._ask("names", prefix=begun)["names"]
+        if argument in DATA_NAME_ARGUMENTS:
+            kind = DATA_NAME_ARGUMENTS[argument]
+            names: Candidates = self._get("names", prefix=prefix)["names"]
             return {name: each for name, each in names.items() if kind in ("", each)}
-        if where == "map key":
-            path = "maps", self._given["name"]
-            return dict.fromkeys(self._ask(*path, prefix=begun, limit=str(KEYS_MAX))["value"], "")
-        if where in TOPICS:
-            return dict.fromkeys(self._ask("topics", prefix=begun)[TOPICS[where]], "")
-        if where == "tags keys":
-            tags: Candidates = self._ask("tags")["tags"]
+        if argument == "map key":
+            path = "maps", self._values_by_dest["name"]
+            return dict.fromkeys(
+                self._get(*path, prefix=prefix, limit=str(MAX_COMPLETED_KEYS))["value"], ""
+            )
+        if argument in TOPIC_ARGUMENTS:
+            return dict.fromkeys(self._get("topics", prefix=prefix)[TOPIC_ARGUMENTS[argument]], "")
+        if argument == "tags keys":
+            tags: Candidates = self._get("tags")["tags"]
             return tags
         return {}
 
-    def _ask(self, *path: str, **query: str) -> dict[str, Any]:
+    def _get(self, *path: str, **query: str) -> dict[str, Any]:
         names = "agent", "ca_file", "cert_file", "key_file", "token_file"
-        given = argparse.Namespace(**{name: self._given.get(name) for name in names})
-        with client(given, ANSWER_SECONDS_MAX) as agent:
+        options = argparse.Namespace(**{name: self._values_by_dest.get(name) for name in names})
+        with client(options, LOOKUP_TIMEOUT_SECONDS) as agent:
             return agent.get("v1", *path, **query)
 
 
-MEMBERS = ("rtt a", "rtt b", "why name", "force-leave names", "query node")
-"""The arguments, each after its verb, that are names of members."""
+MEMBER_ARGUMENTS = ("rtt a", "rtt b", "why name", "force-leave names", "query node")
+"""The arguments that take a member name, each written as "SUBCOMMAND DEST"."""
 
-TOPICS = {"event topic": "broadcasts", "query topic": "queries"}
-"""Those that are topics of messages."""
+TOPIC_ARGUMENTS = {"event topic": "broadcasts", "query topic": "queries"}
+"""The arguments that take a topic, each with its field in the response of `/v1/topics`."""
 
-NAMES = {f"{kind} name": kind for kind in TYPES} | dict.fromkeys(
+DATA_NAME_ARGUMENTS = {f"{kind} name": kind for kind in TYPES} | dict.fromkeys(
     ("watch name", "drop name", "erase name", "names prefix"), ""
 )
-"""Those that are names of data, with their type."""
+"""The arguments that take the name of a value, each with the required type, or "" for any type."""

@@ -1,114 +1,121 @@
-"""The verbs about who is present, who owns a key, and who leads."""
+"""The `presence`, `owner` and `leader` subcommands."""
 
 from __future__ import annotations
 
 import argparse
 
-from coterie.cli.output import json_text, printable, value_text
+from coterie.cli.output import format_json, format_value, printable
 from coterie.cli.subcommands.common import (
     Subparsers,
     add_group,
-    add_verb,
+    add_subcommand,
     client,
     read,
     show,
     show_table,
 )
-from coterie.cli.subcommands.data import typed
-from coterie.cli.subcommands.long_running import items, tell
-from coterie.cli.subcommands.messaging import add_timestamps, add_where, condition, follow
+from coterie.cli.subcommands.data import parse_value
+from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
+from coterie.cli.subcommands.messaging import (
+    add_stream_options,
+    add_where_option,
+    condition,
+    follow,
+)
 from coterie.node.errors import NodeError
 
 
 def add(subparsers: Subparsers) -> None:
     _add_presence(subparsers)
-    owner = add_verb(subparsers, "owner", run_owner)
+    owner = add_subcommand(subparsers, "owner", run_owner)
     owner.add_argument("key")
     owner.add_argument("-n", type=int, metavar="N", help="print the first N owners")
-    text = "print nothing; exit code 0 if the agent is among them, else 1"
+    text = "print nothing; exit with 0 if the agent is an owner, and with 1 otherwise"
     owner.add_argument("--mine", action="store_true", help=text)
-    add_where(owner, _condition, "only members")
-    owner.add_argument("--weights", metavar="TAG", help="the tag with the weight of each member")
-    owner.add_argument("--zones", metavar="TAG", help="have N owners in different zones")
-    add_verb(subparsers, "leader", run_leader).add_argument("name")
+    add_where_option(owner, _validate_filter, "consider only members")
+    owner.add_argument("--weights", metavar="TAG", help="tag that holds each member's weight")
+    owner.add_argument("--zones", metavar="TAG", help="spread owners across the zones in this tag")
+    add_subcommand(subparsers, "leader", run_leader).add_argument("name")
 
 
-def _condition(text: str) -> str:
+def _validate_filter(text: str) -> str:
     condition(text)
     return text
 
 
 def _add_presence(subparsers: Subparsers) -> None:
-    text = "entries that are there as long as what added them runs"
+    text = "manage entries that last as long as their owner is running"
     actions = add_group(subparsers, "presence", text)
-    verb = add_verb(actions, "list", run_list)
-    verb.add_argument("topic")
-    verb.add_argument("entry", nargs="?")
-    verb = add_verb(actions, "add", run_add)
-    verb.add_argument("topic")
-    verb.add_argument("entry")
-    verb.add_argument("data", type=typed, nargs="?", help="a text, or JSON, that goes with it")
-    verb.add_argument("--ttl", metavar="TIME", help="how long it lasts, like 30s or 2h")
-    _add_id(verb)
-    verb = add_verb(actions, "remove", run_remove)
-    verb.add_argument("topic")
-    verb.add_argument("entry")
-    _add_id(verb)
-    verb = add_verb(actions, "watch", run_watch, timeout=None)
-    verb.add_argument("topic")
-    add_timestamps(verb)
+    parser = add_subcommand(actions, "list", run_list)
+    parser.add_argument("topic")
+    parser.add_argument("entry", nargs="?")
+    parser = add_subcommand(actions, "add", run_add)
+    parser.add_argument("topic")
+    parser.add_argument("entry")
+    parser.add_argument(
+        "data", type=parse_value, nargs="?", help="a string or JSON value to attach"
+    )
+    parser.add_argument("--ttl", metavar="TIME", help="time to live, such as 30s or 2h")
+    _add_id(parser)
+    parser = add_subcommand(actions, "remove", run_remove)
+    parser.add_argument("topic")
+    parser.add_argument("entry")
+    _add_id(parser)
+    parser = add_subcommand(actions, "watch", run_watch, timeout=None)
+    parser.add_argument("topic")
+    add_stream_options(parser)
 
 
-def _add_id(verb: argparse.ArgumentParser) -> None:
-    text = "tells this one from the same entry of another program"
-    verb.add_argument("--id", metavar="TEXT", help=text)
+def _add_id(parser: argparse.ArgumentParser) -> None:
+    text = "distinguishes this entry from an identical entry added by another client"
+    parser.add_argument("--id", metavar="TEXT", help=text)
 
 
 def run_list(args: argparse.Namespace) -> int:
-    """Print the entries of a topic; with ENTRY that one, and exit code 1 when it is absent."""
+    """List the entries of a topic; with ENTRY, print only that entry or exit with 1 if absent."""
     content = read(
         args, "v1", "presence", args.topic, *([] if args.entry is None else [args.entry])
     )
     rows = []
     for row in content["entries"]:
         entry, data = row["entry"], row["data"]
-        text = entry if isinstance(entry, str) else value_text(entry)
-        rows.append((text, row["member"], "-" if data is None else value_text(data)))
+        text = entry if isinstance(entry, str) else format_value(entry)
+        rows.append((text, row["member"], "-" if data is None else format_value(data)))
     return show_table(args, content, ("ENTRY", "MEMBER", "DATA"), rows)
 
 
 def run_add(args: argparse.Namespace) -> int:
-    """Add an entry until Ctrl-C, or for a time; the same command renews it.
+    """Add an entry until Ctrl-C, or with a TTL; repeat the command to renew the TTL.
 
-    Without a ttl, it lasts as long as this command.
+    Without `--ttl`, the entry exists for as long as this process runs.
     """
     path = "v1", "presence", args.topic, args.entry
     if args.ttl is not None:
         with client(args) as agent:
             query = {"ttl": args.ttl, "id": args.id}
             return show(args, agent.request("PUT", *path, body=args.data, query=query), "")
-    for event in items(args, lambda agent: agent.hold(*path, body=args.data)):
+    for event in reconnecting_stream(args, lambda agent: agent.hold(*path, body=args.data)):
         if args.output == "json":
-            tell(json_text(event))
+            print_line(format_json(event))
         if event["kind"] == "removed":
             break
-    raise NodeError(f"another member has removed {args.entry!r}")
+    raise NodeError(f"{args.entry!r} was removed by another member")
 
 
 def run_remove(args: argparse.Namespace) -> int:
-    """Remove an entry that was added for a time; exit code 1 when it is absent."""
+    """Remove an entry that was added with a TTL; exits with 1 if it is absent."""
     with client(args) as agent:
         path = "v1", "presence", args.topic, args.entry
         return show(args, agent.request("DELETE", *path, query={"id": args.id}), "")
 
 
 def run_watch(args: argparse.Namespace) -> int:
-    """Print the entries of a topic, and each change, until Ctrl-C."""
+    """Print a topic's entries and then each change, until Ctrl-C."""
     return follow(args, "presence", args.topic, watch="true")
 
 
 def run_owner(args: argparse.Namespace) -> int:
-    """Print the member that a key belongs to; exit code 1 when there is none."""
+    """Print the member that owns a key; exits with 1 if there is no owner."""
     number = None if args.n is None else str(args.n)
     query = {"n": number, "where": args.where, "weights": args.weights, "zones": args.zones}
     with client(args) as agent:
@@ -120,6 +127,6 @@ def run_owner(args: argparse.Namespace) -> int:
 
 
 def run_leader(args: argparse.Namespace) -> int:
-    """Print the member that leads under a name; exit code 1 when none does."""
+    """Print the current leader of an election; exits with 1 if there is no leader."""
     content = read(args, "v1", "leaders", args.name)
     return show(args, content, printable(content["member"]["name"]))

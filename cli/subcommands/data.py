@@ -1,4 +1,8 @@
-"""The verbs that read and write the replicated data: one for each type, and those for all data."""
+"""Subcommands that read and write replicated data.
+
+There is one subcommand per data type, whose actions are generated from the operations of the HTTP
+API (`agent/http/operations.py`). `names`, `watch`, `drop`, `erase` and `verify` work on any type.
+"""
 
 from __future__ import annotations
 
@@ -10,53 +14,53 @@ from typing import Any
 
 from coterie.agent.client import AgentProblemError
 from coterie.agent.http.operations import AMOUNT, CHANGES, TEXTS, TYPES, YES, Operation
-from coterie.cli.output import json_text, printable, value_text
+from coterie.cli.output import format_json, format_value, printable
 from coterie.cli.subcommands.common import (
     Subparsers,
     UsageError,
     add_group,
-    add_verb,
-    ask_long,
+    add_subcommand,
+    blocking_request,
     read,
     show,
     show_table,
     write,
 )
-from coterie.cli.subcommands.long_running import items, tell
+from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
 
-VALUE = "a text, or JSON like 3, true, null, [1] or {}; '\"3\"' is a text again"
+VALUE_HELP = "a string, or JSON such as 3, true, null, [1] or {}; '\"3\"' is the string 3"
 
-ARGUMENTS: Mapping[str, tuple[str, Mapping[str, Any]]] = {
+BODY_ARGUMENTS: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "increment": ("n", {"type": int, "nargs": "?", "default": 1}),
     "amount": ("n", {"type": int}),
     "to": ("to", {"metavar": "MEMBER"}),
 }
-"""The arguments for the fields of a body."""
+"""For each field of a request body, the positional argument and its argparse options."""
 
-HELP = {
-    "get": "print it",
-    "delete": "delete it",
-    "reset": "set it to 0",
-    "increment": "add to it: 1, unless you say how much",
-    "decrement": "subtract from it: 1, unless you say how much",
-    "enable": "turn it on",
-    "disable": "turn it off",
-    "set": "set it to a value",
-    "clear": "delete all that it has",
-    "has": "say whether it has an element; exit code 1 if not",
+ACTION_HELP = {
+    "get": "print the value",
+    "delete": "delete the value",
+    "reset": "reset the counter to 0",
+    "increment": "increase the counter by n (default: 1)",
+    "decrement": "decrease the counter by n (default: 1)",
+    "enable": "turn the flag on",
+    "disable": "turn the flag off",
+    "set": "set the value",
+    "clear": "remove all contents",
+    "has": "test for an element; exits with 1 if it is absent",
     "add": "add elements",
-    "remove": "remove an element; exit code 1 when it is absent",
-    "discard": "remove an element; 0 also when it is absent",
+    "remove": "remove an element; exits with 1 if it is absent",
+    "discard": "remove an element if it is present",
     "put": "set a key to a value",
-    "update": "set several keys: an object as JSON",
+    "update": "set several keys from a JSON object",
 }
-"""The help for what can be done to values of several types."""
+"""Default help text for actions, shared by all data types."""
 
-HELP_OF_MAPS = {"get": "print a key, or all of them", "delete": "delete a key"}
-"""The same where it means something else."""
+MAP_ACTION_HELP = {"get": "print the value of a key, or all entries", "delete": "delete a key"}
+"""Overrides of `ACTION_HELP` for maps, where these actions apply to a key."""
 
-UPKEEP_TIMEOUT = 60.0
-"""Seconds for all members to compare their data, or to confirm that nothing is left."""
+CLUSTER_OPERATION_TIMEOUT_SECONDS = 60.0
+"""The default `--timeout` of `erase` and `verify`, which wait for all members."""
 
 
 def add(subparsers: Subparsers) -> None:
@@ -65,44 +69,52 @@ def add(subparsers: Subparsers) -> None:
         for operation in data.operations:
             if "command" not in operation.not_in:
                 _add_operation(groups[name], data.path, operation)
-    _add_more(groups)
-    add_verb(subparsers, "names", run_names).add_argument("prefix", nargs="?", default="")
-    watch = add_verb(subparsers, "watch", run_watch, timeout=None)
+    _customize_actions(groups)
+    add_subcommand(subparsers, "names", run_names).add_argument("prefix", nargs="?", default="")
+    watch = add_subcommand(subparsers, "watch", run_watch, timeout=None)
     watch.add_argument("name")
-    watch.add_argument("--prefix", action="store_true", help="all names that begin with NAME")
-    add_verb(subparsers, "drop", run_drop, writes=True).add_argument("name")
-    erase = add_verb(subparsers, "erase", run_erase, timeout=UPKEEP_TIMEOUT)
+    watch.add_argument("--prefix", action="store_true", help="match all names that start with NAME")
+    add_subcommand(subparsers, "drop", run_drop, writes=True).add_argument("name")
+    erase = add_subcommand(
+        subparsers, "erase", run_erase, timeout=CLUSTER_OPERATION_TIMEOUT_SECONDS
+    )
     erase.add_argument("name")
-    erase.add_argument("key", nargs="?", help="one key of a map, or one element of a set")
-    erase.add_argument("--prefix", action="store_true", help="all names that begin with NAME")
-    erase.add_argument("--everything", action="store_true", help="allow an empty prefix: all data")
-    add_verb(subparsers, "verify", run_verify, timeout=UPKEEP_TIMEOUT)
+    erase.add_argument("key", nargs="?", help="erase only this map key or set element")
+    erase.add_argument("--prefix", action="store_true", help="match all names that start with NAME")
+    erase.add_argument(
+        "--everything", action="store_true", help="allow an empty prefix, which erases all data"
+    )
+    add_subcommand(subparsers, "verify", run_verify, timeout=CLUSTER_OPERATION_TIMEOUT_SECONDS)
 
 
 def _add_operation(actions: Subparsers, path: str, operation: Operation) -> None:
-    """Add an operation and its opposite. Their arguments are in the path and the body."""
+    """Add an action for `operation`, and one for its opposite (such as decrement) if it has one.
+
+    The positional arguments come from the operation's path parameters and body fields.
+    """
     writes, body = not operation.request.startswith("GET"), operation.body
     for action, sign in (operation.name, 1), (operation.opposite, -1):
         if not action:
             continue
-        special = HELP_OF_MAPS if path == "maps" else {}
-        text = operation.help or special.get(action) or HELP[action]
-        verb = add_verb(actions, action, run_operation, text, writes=writes)
-        verb.set_defaults(path=path, operation=operation, sign=sign)
-        verb.add_argument("name")
+        overrides = MAP_ACTION_HELP if path == "maps" else {}
+        text = operation.help or overrides.get(action) or ACTION_HELP[action]
+        parser = add_subcommand(actions, action, run_operation, text, writes=writes)
+        parser.set_defaults(path=path, operation=operation, sign=sign)
+        parser.add_argument("name")
         for entry in re.findall(r"{(\w+):text", operation.request):
-            verb.add_argument(entry, nargs="+" if action == "add" else None)
+            parser.add_argument(entry, nargs="+" if action == "add" else None)
         if body is not None and "properties" in body:
             for field in body["properties"]:
-                argument, options = ARGUMENTS[field]
-                verb.add_argument(argument, **options)
+                argument, options = BODY_ARGUMENTS[field]
+                parser.add_argument(argument, **options)
         elif body is not None and not operation.opposite:
-            verb.add_argument("value", type=typed, help=VALUE)
+            parser.add_argument("value", type=parse_value, help=VALUE_HELP)
         if "ttl" in operation.query:
-            verb.add_argument("--ttl", metavar="TIME", help="how long it lasts, like 30s or 2h")
+            parser.add_argument("--ttl", metavar="TIME", help="time to live, such as 30s or 2h")
 
 
-def _add_more(groups: Mapping[str, Subparsers]) -> None:
+def _customize_actions(groups: Mapping[str, Subparsers]) -> None:
+    """Add the actions and options that cannot be generated from the HTTP operations."""
     sets, maps, ormaps = (groups[name].choices for name in ("set", "map", "ormap"))
     sets["get"].set_defaults(run=run_set_get)
     sets["add"].set_defaults(run=run_set_add)
@@ -112,38 +124,46 @@ def _add_more(groups: Mapping[str, Subparsers]) -> None:
     maps["get"].set_defaults(run=run_map_get)
     maps["get"].add_argument("key", nargs="?")
     for get in groups["register"].choices["get"], maps["get"]:
-        add_raw(get)
-    for option in "prefix", "start", "stop", "limit":
-        maps["get"].add_argument(f"--{option}", help="the part of the map to show")
+        add_raw_option(get)
+    for option, text in (
+        ("prefix", "list only keys with this prefix"),
+        ("start", "list keys starting at this key"),
+        ("stop", "list only keys before this key"),
+        ("limit", "maximum number of entries to list"),
+    ):
+        maps["get"].add_argument(f"--{option}", help=text)
     for action, run in ("get", run_ormap_get), ("delete", run_ormap_delete):
         ormaps[action].add_argument("key", nargs="*")
         ormaps[action].set_defaults(run=run)
-    for action, (takes, text) in CHANGES.items():
+    for action, (schema, text) in CHANGES.items():
         if action not in ormaps:
-            verb = add_verb(groups["ormap"], action, run_ormap_change, text, writes=True)
-            verb.set_defaults(operation=action, value=True)
-            verb.add_argument("name")
-            verb.add_argument("key", nargs="+", help="the keys that lead to the value")
-            if takes != YES:
-                kind = int if takes == AMOUNT else _alone if takes == TEXTS else _loaded
-                verb.add_argument("value", type=kind)
+            parser = add_subcommand(groups["ormap"], action, run_ormap_change, text, writes=True)
+            parser.set_defaults(operation=action, value=True)
+            parser.add_argument("name")
+            parser.add_argument("key", nargs="+", help="path of keys to the nested value")
+            if schema != YES:
+                kind = int if schema == AMOUNT else _as_list if schema == TEXTS else _decode_value
+                parser.add_argument("value", type=kind)
 
 
-def add_raw(get: argparse.ArgumentParser) -> None:
-    """The option for `show_value`."""
-    get.add_argument("--raw", action="store_true", help="print a text as it is, without quotes")
+def add_raw_option(get: argparse.ArgumentParser) -> None:
+    """Add the `--raw` option, which `show_value` reads."""
+    get.add_argument("--raw", action="store_true", help="print a string without JSON quoting")
 
 
-def _alone(text: str) -> list[str]:
+def _as_list(text: str) -> list[str]:
     return [text]
 
 
-def _loaded(text: str) -> Any:
-    return json.loads(typed(text))
+def _decode_value(text: str) -> Any:
+    return json.loads(parse_value(text))
 
 
 def run_operation(args: argparse.Namespace) -> int:
-    """Carry out an operation. An answer that is not printed is not asked for: it may be long."""
+    """Execute a generated action.
+
+    If the result will not be printed, ask the agent to omit it, because it can be large.
+    """
     operation: Operation = args.operation
     method, *parts = re.split(" ?/", operation.request)
     rest = [getattr(args, part[1:].partition(":")[0]) if "{" in part else part for part in parts]
@@ -159,24 +179,28 @@ def _body(args: argparse.Namespace) -> str | None:
     operation: Operation = args.operation
     if operation.body is None or "properties" not in operation.body:
         return json.dumps(args.sign > 0) if operation.opposite else getattr(args, "value", None)
-    given = {field: getattr(args, ARGUMENTS[field][0]) for field in operation.body["properties"]}
-    return json.dumps({field: x * args.sign if type(x) is int else x for field, x in given.items()})
+    fields = {
+        field: getattr(args, BODY_ARGUMENTS[field][0]) for field in operation.body["properties"]
+    }
+    return json.dumps(
+        {field: x * args.sign if type(x) is int else x for field, x in fields.items()}
+    )
 
 
 def show_value(args: argparse.Namespace, content: dict[str, Any]) -> int:
-    """Print a value as JSON; with `--raw`, a text as it is."""
+    """Print a value as JSON. With `--raw`, print a string without quoting."""
     value = content["value"]
     is_raw = isinstance(value, str) and getattr(args, "raw", False)
-    return show(args, content, value if is_raw else value_text(value))
+    return show(args, content, value if is_raw else format_value(value))
 
 
 def run_ormap_get(args: argparse.Namespace) -> int:
     content = read(args, "v1", "ormaps", args.name, *args.key)
-    return show(args, content, value_text(content["value"]))
+    return show(args, content, format_value(content["value"]))
 
 
 def run_ormap_delete(args: argparse.Namespace) -> int:
-    """Delete a part of the map; 1 when there is none."""
+    """Delete the nested value at a path of keys; exits with 1 if it is absent."""
     return show(args, write(args, "DELETE", "v1", "ormaps", args.name, *args.key), "")
 
 
@@ -186,28 +210,28 @@ def run_ormap_change(args: argparse.Namespace) -> int:
 
 
 def run_names(args: argparse.Namespace) -> int:
-    """List the names in use, with their types."""
+    """List the names of all values and their types."""
     content = read(args, "v1", "names", prefix=args.prefix)
     return show_table(args, content, ("NAME", "TYPE"), content["names"].items())
 
 
 def run_watch(args: argparse.Namespace) -> int:
-    """Print a value and each change of it, until interrupted."""
+    """Print a value and then each change, until Ctrl-C."""
     query = {"prefix" if args.prefix else "name": args.name}
-    for change in items(args, lambda agent: agent.stream("v1", "watch", **query)):
-        tell(json_text(change))
+    for change in reconnecting_stream(args, lambda agent: agent.stream("v1", "watch", **query)):
+        print_line(format_json(change))
     return 0
 
 
 def run_set_get(args: argparse.Namespace) -> int:
-    """Print an element a line: a text as it is, anything else as JSON."""
+    """Print one element per line: strings unquoted, and other values as JSON."""
     content = read(args, "v1", "sets", args.name)
-    lines = [item if isinstance(item, str) else value_text(item) for item in content["value"]]
+    lines = [item if isinstance(item, str) else format_value(item) for item in content["value"]]
     return show(args, content, "\n".join(lines))
 
 
 def run_set_add(args: argparse.Namespace) -> int:
-    """Add elements, several in one request."""
+    """Add one or more elements in a single request."""
     if len(args.element) == 1:
         (args.element,) = args.element
         return run_operation(args)
@@ -216,7 +240,7 @@ def run_set_add(args: argparse.Namespace) -> int:
 
 
 def run_set_discard(args: argparse.Namespace) -> int:
-    """Remove an element; 0 also when it was absent."""
+    """Remove an element, and succeed even if it is absent."""
     try:
         return run_operation(args)
     except AgentProblemError as problem:
@@ -231,53 +255,61 @@ def run_map_get(args: argparse.Namespace) -> int:
         return show_value(args, read(args, "v1", "maps", args.name, args.key))
     selection = {key: getattr(args, key) for key in ("prefix", "start", "stop", "limit")}
     content = read(args, "v1", "maps", args.name, **selection)
-    rows = [(key, value_text(value)) for key, value in content["value"].items()]
+    rows = [(key, format_value(value)) for key, value in content["value"].items()]
     return show_table(args, content, ("KEY", "VALUE"), rows)
 
 
 def run_drop(args: argparse.Namespace) -> int:
-    """Remove everything under a name; 1 when there is nothing."""
+    """Delete a value of any type by name; exits with 1 if the name does not exist."""
     return show(args, write(args, "DELETE", "v1", "names", args.name), "")
 
 
 def run_erase(args: argparse.Namespace) -> int:
-    """Remove data from the memories, logs and disks of all members; 1 when some are missing."""
+    """Purge data from memory, logs and disk on all members; exits with 1 unless all confirm."""
     if args.prefix and not args.name and not args.everything:
-        raise UsageError("an empty prefix erases all data of the cluster", remedy="--everything")
+        raise UsageError(
+            "an empty prefix would erase all data in the cluster",
+            remedy="pass --everything to confirm",
+        )
     body = {"name": args.name, "key": args.key, "prefix": args.prefix}
-    content = ask_long(args, "POST", "v1", "erase", body=json.dumps(body))
+    content = blocking_request(args, "POST", "v1", "erase", body=json.dumps(body))
     names = ", ".join(map(printable, content["waiting"]))
-    text = "nothing is left" if content["complete"] else f"not yet confirmed by {names}"
+    text = "erased on all members" if content["complete"] else f"not yet confirmed by {names}"
     show(args, content, text)
     return 0 if content["complete"] else 1
 
 
 def run_verify(args: argparse.Namespace) -> int:
-    """Compare all data with each member, and repair what differs; 1 when some are missing."""
-    content = ask_long(args, "POST", "v1", "verify")
-    said = {None: "not compared: the data changes all the time, or the time was up", 0: "equal"}
+    """Compare data with every member and repair differences; exits with 1 if a comparison does not
+    finish.
+    """
+    content = blocking_request(args, "POST", "v1", "verify")
+    labels = {None: "not compared: the data kept changing, or the timeout expired", 0: "equal"}
     repaired = sorted(content["repaired"].items())
-    rows = [(name, said.get(number, f"{number} entries repaired")) for name, number in repaired]
+    rows = [(name, labels.get(number, f"{number} entries repaired")) for name, number in repaired]
     show_table(args, content, ("MEMBER", "DATA"), rows)
     return 1 if None in content["repaired"].values() else 0
 
 
-def typed(text: str) -> str:
-    """The JSON of a value that was typed in a shell.
+def parse_value(text: str) -> str:
+    """Convert a command-line value to JSON text.
 
-    What begins like an object, a list or a quoted text has to be JSON. A number or a word is JSON
-    if JSON writes it in the same way, like ``3`` or ``true``. All else is a text: as a number,
-    ``1.10`` would come back as ``1.1``.
+    A value that starts with `{`, `[` or `"` must be valid JSON. Any other value is treated as JSON
+    only if it round-trips unchanged, such as `3` or `true`, and as a string otherwise. This keeps a
+    version such as `1.10` from turning into the number `1.1`.
     """
-    bare = text.strip(" \t\n\r")  # what JSON takes for white space
-    begins_like_json = bare.startswith(("{", "[", '"'))
+    # Strip only the characters that JSON treats as whitespace.
+    stripped = text.strip(" \t\n\r")
+    looks_like_json = stripped.startswith(("{", "[", '"'))
     try:
-        value = json.loads(bare, parse_constant=str)  # NaN is a text
+        # `parse_constant=str` keeps NaN and Infinity from being parsed as numbers.
+        value = json.loads(stripped, parse_constant=str)
     except (ValueError, RecursionError):
-        if begins_like_json:
-            why = "a text that begins like this needs quotes of its own, as in '\"[draft]\"'"
-            raise argparse.ArgumentTypeError(f"{text!r} is not JSON ({why})") from None
+        if looks_like_json:
+            why = "to pass it as a string, add JSON quotes, as in '\"[draft]\"'"
+            raise argparse.ArgumentTypeError(f"{text!r} is not valid JSON ({why})") from None
     else:
-        if begins_like_json or json.dumps(value) == bare:
-            return text  # as it was typed: the agent decides what it can carry
+        if looks_like_json or json.dumps(value) == stripped:
+            # Send the text unchanged. The agent decides whether it supports the value.
+            return text
     return json.dumps(text, ensure_ascii=False)

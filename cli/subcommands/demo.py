@@ -1,4 +1,4 @@
-"""The verb `demo`."""
+"""The `demo` subcommand. The demo itself is in `cli/demo/`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from coterie.cli.subcommands.common import Subparsers
 
 
 def add(subparsers: Subparsers) -> None:
-    text = "show a cluster of five agents: kill one, cut it, heal it"
+    text = "run five local agents through a crash and a partition"
     demo = subparsers.add_parser("demo", help=text, description=text)
-    demo.add_argument("--keep", action="store_true", help="leave the agents running at the end")
+    demo.add_argument("--keep", action="store_true", help="keep the agents running afterward")
     demo.set_defaults(run=run_demo)
 
 

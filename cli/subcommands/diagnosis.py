@@ -1,4 +1,4 @@
-"""The verbs `doctor`, `top` and `debug`."""
+"""The `doctor`, `top` and `debug` subcommands."""
 
 from __future__ import annotations
 
@@ -12,63 +12,69 @@ from typing import Any
 
 from coterie.agent.client import DEFAULT_AGENT, AgentUnreachableError
 from coterie.agent.diagnosis.findings import Finding
-from coterie.cli.output import print_json, print_table, printable, whole_output
-from coterie.cli.subcommands.common import Subparsers, add_verb, client, read
+from coterie.cli.output import print_json, print_table, printable, require_complete_output
+from coterie.cli.subcommands.common import Subparsers, add_subcommand, client, read
 from coterie.node.errors import ConfigError
 from coterie.node.storage.atomic_file import WholeFile
 
-UNREACHABLE = 3
-"""The exit code when no agent answers."""
+EXIT_UNREACHABLE = 3
 
-TIMEOUT = 15.0
-"""Seconds that an agent has for its answer: it asks all members, and its disk may be slow."""
+DIAGNOSIS_TIMEOUT_SECONDS = 15.0
+"""The default for `--timeout`. The agent queries all members, and its disk may be slow."""
 
 
-OF_USERS = ("on_query", "on_event", "services", "tags")
-"""Settings of which a report has no values."""
+PRIVATE_SETTINGS = ("on_query", "on_event", "services", "tags")
+"""Settings that contain user data. A debug bundle omits their values."""
 
 
 def add(subparsers: Subparsers) -> None:
-    doctor = add_verb(subparsers, "doctor", run_doctor, timeout=TIMEOUT)
-    add_verb(subparsers, "top", run_top)
-    debug = add_verb(subparsers, "debug", run_debug, timeout=TIMEOUT)
-    debug.add_argument("file", metavar="FILE", help="a .tar.gz, or a .zip; - is standard output")
-    for verb in (doctor, debug):
-        text = "the settings of the agent: where it answers, and what is looked at if it does not"
-        verb.add_argument("--config", metavar="FILE", help=text)
+    doctor = add_subcommand(subparsers, "doctor", run_doctor, timeout=DIAGNOSIS_TIMEOUT_SECONDS)
+    add_subcommand(subparsers, "top", run_top)
+    debug = add_subcommand(subparsers, "debug", run_debug, timeout=DIAGNOSIS_TIMEOUT_SECONDS)
+    debug.add_argument(
+        "file", metavar="FILE", help="the .tar.gz or .zip file to write, or - for stdout"
+    )
+    for parser in (doctor, debug):
+        text = "the agent's configuration file, used to locate the agent and for offline checks"
+        parser.add_argument("--config", metavar="FILE", help=text)
 
 
 def run_doctor(args: argparse.Namespace) -> int:
-    """Say what is wrong and what to do, also when no agent answers; exit code 1 if anything is."""
+    """Diagnose problems and suggest fixes (works without a running agent); exits with 1 if there
+    are any problems.
+    """
     try:
-        args.agent = _address(args)
-    except ConfigError as error:  # which agent is meant is unknown
-        content = _told([Finding("settings", str(error))])
+        args.agent = _agent_address(args)
+    except ConfigError as error:
+        # Without a valid configuration, the address of the agent is unknown.
+        content = _offline_report([Finding("settings", str(error))])
     else:
-        content = _examined(args)
+        content = _diagnose(args)
     findings = [Finding(**each) for each in content["findings"]]
     if args.output == "json":
         print_json(content)
         return 1 if findings else 0
     if content["agent"] is not None:
-        print(f"agent: {printable(content['agent'])} answers")
+        print(f"agent: {printable(content['agent'])} is responding")
         if ports := content["measured"].get("common_ports"):
-            print(f"ports: other machines join at UDP {' and '.join(map(str, ports))}")
+            print(f"ports: other hosts join through UDP {' and '.join(map(str, ports))}")
     for finding in findings:
         print(printable(str(finding)))
     if not findings:
-        print("nothing is wrong")
+        print("no problems found")
     return 1 if findings else 0
 
 
-def _address(args: argparse.Namespace) -> str | None:
-    """The agent to ask: that of `--agent`, else that of `--config`, and else None: that of the
-    environment. `ConfigError` when the settings cannot be used.
+def _agent_address(args: argparse.Namespace) -> str | None:
+    """Return the agent's address from `--agent` or `--config`, or None if neither is given.
+
+    Raises:
+        ConfigError: The configuration file is invalid.
     """
     if args.config is None or args.agent:
-        given: str | None = args.agent
-        return given
-    from coterie.cli.diagnosis.offline_checks import reached
+        address_option: str | None = args.agent
+        return address_option
+    from coterie.cli.diagnosis.offline_checks import connect_address
     from coterie.node.config import Config
 
     config = Config.load(args.config)
@@ -77,33 +83,33 @@ def _address(args: argparse.Namespace) -> str | None:
         return f"unix:{config.http_socket}"
     if address is None:
         return DEFAULT_AGENT
-    return f"{'http' if config.http_cert is None else 'https'}://{reached(address)}"
+    return f"{'http' if config.http_cert is None else 'https'}://{connect_address(address)}"
 
 
-def _examined(args: argparse.Namespace) -> dict[str, Any]:
-    """What the agent finds out, or without one, what this machine tells."""
+def _diagnose(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the agent's own diagnosis, or run the offline checks if it is unreachable."""
     with client(args) as agent:
         try:
             return {"agent": agent.agent} | agent.get("v1", "doctor")
         except AgentUnreachableError as error:
             from coterie.cli.diagnosis.offline_checks import examine
 
-            found = examine(agent.agent, args.config, error)
-            return _told([Finding("agent", str(error)), *found])
+            findings = examine(agent.agent, args.config, error)
+            return _offline_report([Finding("agent", str(error)), *findings])
 
 
-def _told(findings: Sequence[Finding]) -> dict[str, Any]:
-    """These findings as an agent tells its own. None has answered."""
-    found = [finding._asdict() for finding in findings]
-    return {"agent": None, "findings": found, "measured": {}}
+def _offline_report(findings: Sequence[Finding]) -> dict[str, Any]:
+    """Wrap `findings` in the format of `/v1/doctor`, marking that no agent responded."""
+    serialized = [finding._asdict() for finding in findings]
+    return {"agent": None, "findings": serialized, "measured": {}}
 
 
 def run_top(args: argparse.Namespace) -> int:
-    """Show what each member uses, until q or Ctrl-C; in a pipe, once."""
+    """Show live resource usage per member; press q to quit. Prints one sample when piped."""
     if args.output == "json":
         print_json(read(args, "v1", "top"))
         return 0
-    from coterie.cli.diagnosis.usage import HEADER, POLL_SECONDS, rows
+    from coterie.cli.diagnosis.usage import HEADER, POLL_INTERVAL_SECONDS, rows
 
     with client(args) as agent:
         before = agent.get("v1", "top")["members"]
@@ -111,33 +117,33 @@ def run_top(args: argparse.Namespace) -> int:
             from coterie.cli.diagnosis.top import show
 
             return show(agent, before)
-        time.sleep(POLL_SECONDS)
+        time.sleep(POLL_INTERVAL_SECONDS)
         print_table(HEADER, rows(before, agent.get("v1", "top")["members"]))
     return 0
 
 
 def run_debug(args: argparse.Namespace) -> int:
-    """Save what a maintainer needs for a report: no secrets, and no keys or values of yours."""
-    args.agent = _address(args)
+    """Save a debug bundle for a bug report; it contains no secrets, keys or values."""
+    args.agent = _agent_address(args)
     if args.file == "-":
-        parts, code = _parts(args)
-        with whole_output("the report"):
-            sys.stdout.buffer.write(archive(parts, zipped=False))
+        parts, code = _collect_bundle(args)
+        with require_complete_output("the debug bundle"):
+            sys.stdout.buffer.write(build_archive(parts, zipped=False))
         return code
     file = WholeFile(args.file)
     try:
-        parts, code = _parts(args)
-        file.write(archive(parts, zipped=args.file.endswith(".zip")))
+        parts, code = _collect_bundle(args)
+        file.write(build_archive(parts, zipped=args.file.endswith(".zip")))
         file.finish()
     finally:
         file.discard()
     return code
 
 
-def _parts(args: argparse.Namespace) -> tuple[dict[str, Any], int]:
-    """What there is to know of the agent, and the exit code."""
-    doctor = _examined(args)
-    doctor["findings"] = _without_users(doctor["findings"])
+def _collect_bundle(args: argparse.Namespace) -> tuple[dict[str, Any], int]:
+    """Return the contents of the debug bundle by name, and the exit code."""
+    doctor = _diagnose(args)
+    doctor["findings"] = _redact_findings(doctor["findings"])
     parts: dict[str, Any] = {"doctor": doctor}
     with client(args) as agent:
         try:
@@ -147,31 +153,35 @@ def _parts(args: argparse.Namespace) -> tuple[dict[str, Any], int]:
             from coterie.agent.diagnosis.report import versions
 
             parts["versions"] = versions()
-            print(f"coterie: {error}; {args.file} has what this machine tells", file=sys.stderr)
-            return parts, UNREACHABLE
+            print(f"coterie: {error}; {args.file} has only local diagnostics", file=sys.stderr)
+            return parts, EXIT_UNREACHABLE
     return parts, 0
 
 
-def _without_users(findings: Sequence[dict[str, str]]) -> list[dict[str, str]]:
-    """The findings without what users wrote. Those of the log are left out: the archive has its
-    events.
+def _redact_findings(findings: Sequence[dict[str, str]]) -> list[dict[str, str]]:
+    """Remove user data from `findings`.
+
+    Findings that quote the log are dropped, because the bundle includes the log events separately.
     """
     from coterie.node.log_events import OTHER
 
-    kept = []
+    redacted = []
     for finding in findings:
         setting = finding["what"].partition(":")[0]
-        if finding["check"] in OF_USERS:
+        if finding["check"] in PRIVATE_SETTINGS:
             setting = finding["check"]
-        if setting in OF_USERS:
-            kept.append({**finding, "what": setting})
+        if setting in PRIVATE_SETTINGS:
+            redacted.append({**finding, "what": setting})
         elif "." not in finding["check"] and finding["check"] != OTHER:
-            kept.append(finding)
-    return kept
+            redacted.append(finding)
+    return redacted
 
 
-def archive(parts: Mapping[str, Any], *, zipped: bool) -> bytes:
-    """The bytes of an archive: parts that are text, or lines of it, as .txt, and others as JSON."""
+def build_archive(parts: Mapping[str, Any], *, zipped: bool) -> bytes:
+    """Pack `parts` into a zip or tar.gz archive.
+
+    Strings and lists of lines become `.txt` files, and everything else becomes a `.json` file.
+    """
     import tarfile
     import zipfile
 
@@ -183,16 +193,16 @@ def archive(parts: Mapping[str, Any], *, zipped: bool) -> bytes:
             files[f"{name}.txt"] = "".join(f"{line}\n" for line in part)
         else:
             files[f"{name}.json"] = json.dumps(part, ensure_ascii=False, indent=2) + "\n"
-    written = io.BytesIO()
+    buffer = io.BytesIO()
     if zipped:
-        with zipfile.ZipFile(written, "w", zipfile.ZIP_DEFLATED) as packed:
+        with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as zip_file:
             for name, text in files.items():
-                packed.writestr(f"coterie-debug/{name}", text)
+                zip_file.writestr(f"coterie-debug/{name}", text)
     else:
-        with tarfile.open(fileobj=written, mode="w:gz") as tar:
+        with tarfile.open(fileobj=buffer, mode="w:gz") as tar:
             for name, text in files.items():
                 data = text.encode()
                 entry = tarfile.TarInfo(f"coterie-debug/{name}")
                 entry.size, entry.mtime = len(data), int(time.time())
                 tar.addfile(entry, io.BytesIO(data))
-    return written.getvalue()
+    return buffer.getvalue()

@@ -1,8 +1,12 @@
-"""The verb lead: a command runs while this agent's candidate leads.
+"""The `lead` subcommand: runs a command while this agent is the leader of an election.
 
-The command is in a session and a process group of its own. What ends it ends the whole group, and
-the leadership is not given up before that: else a process that it left behind would still work
-while another member leads.
+A background thread holds the candidacy open as an event stream and passes its events to the main
+thread, which starts the command on election. A second thread stops the command if leadership is
+lost.
+
+The command runs in its own session and process group, and stopping it stops the whole group.
+Leadership is released only after that. Otherwise, a leftover child process could keep working while
+another member leads.
 """
 
 from __future__ import annotations
@@ -23,37 +27,45 @@ from types import FrameType
 from typing import Any
 
 from coterie.agent.client import AgentUnreachableError, Client
-from coterie.cli.subcommands.common import Subparsers, UsageError, add_verb, client, time_of
-from coterie.cli.subcommands.long_running import Troubles, say
+from coterie.cli.subcommands.common import (
+    Subparsers,
+    UsageError,
+    add_subcommand,
+    client,
+    parse_duration,
+)
+from coterie.cli.subcommands.long_running import Retrier, warn
 from coterie.node.commands.process_groups import end, reach
 from coterie.node.errors import NodeError
 
-SILENCE_SECONDS_MAX = 25.0
-"""Seconds without a word of the agent after which the leadership counts as lost. It sends a comment
-every ten."""
+HEARTBEAT_TIMEOUT_SECONDS = 25.0
+"""Leadership counts as lost after this long without data from the agent, which sends a keep-alive
+comment every ten seconds.
+"""
 
 KILL_AFTER_SECONDS = 10.0
-"""Seconds between SIGTERM and SIGKILL, unless `--kill-after` says otherwise."""
+"""The default for `--kill-after`: the grace period between SIGTERM and SIGKILL."""
 
-RETAKE_SECONDS = 3.0
-"""Seconds without the agent's word that it leads on, after its stream has broken off."""
+CONFIRM_TIMEOUT_SECONDS = 3.0
+"""How long leadership may go unconfirmed after the stream breaks before it counts as lost."""
 
-LOOK_SECONDS = 0.5
-"""Seconds between two questions whether it does."""
+POLL_INTERVAL_SECONDS = 0.5
+"""How often to ask the agent to confirm leadership after the stream breaks."""
 
 LEASE_SECONDS = 60.0
-"""Seconds for which it then leads without a word of this process, beside the time that the command
-has to end."""
+"""The lease that replaces a broken stream. The command's grace period is added to it."""
 
-RESIGN_SECONDS_MAX = 2.0
-"""Limit on the seconds in which the agent is told that the command has ended."""
+RESIGN_TIMEOUT_SECONDS = 2.0
+"""The timeout for releasing leadership after the command has exited."""
 
-OF_TERMINAL = signal.SIGINT, signal.SIGQUIT, signal.SIGHUP
-"""Signals that a terminal sends to all processes of a command. Others are for the command alone."""
+TERMINAL_SIGNALS = signal.SIGINT, signal.SIGQUIT, signal.SIGHUP
+"""Signals that a terminal sends to a whole process group. They are forwarded to the command's
+group, while other signals go only to the command itself.
+"""
 
-PASSED_ON = *OF_TERMINAL, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
+FORWARDED_SIGNALS = *TERMINAL_SIGNALS, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
 
-GUARD = """
+WATCHDOG_SCRIPT = """
 read group || exit
 read _
 kill -TERM -$group
@@ -64,61 +76,69 @@ while kill -0 -$group; do
     sleep 1
 done
 """
-"""A shell script that reads the number of a process group, and ends that when its input ends."""
+"""A shell script that reads a process group ID from stdin and terminates the group when stdin
+closes. `$0` is the grace period in seconds.
+"""
 
 Event = dict[str, Any]
 
 
 def add(subparsers: Subparsers) -> None:
-    lead = add_verb(subparsers, "lead", run_lead, timeout=None)
+    lead = add_subcommand(subparsers, "lead", run_lead, timeout=None)
     lead.usage = "coterie lead [OPTIONS] NAME -- COMMAND [ARG ...]"
-    lead.add_argument("name", metavar="NAME", help="what all that ask for it have in common")
-    text = "wait so long for the leadership, and then end with 1 (default: for ever)"
+    lead.add_argument("name", metavar="NAME", help="election name, shared by all candidates")
+    text = "exit with 1 if not elected within this time (default: wait forever)"
     lead.add_argument(
-        "--timeout", metavar="TIME", type=time_of, default=argparse.SUPPRESS, help=text
+        "--timeout", metavar="TIME", type=parse_duration, default=argparse.SUPPRESS, help=text
     )
-    text = "how long the command has to end after SIGTERM (default: 10s)"
+    text = "time the command has to exit after SIGTERM, before SIGKILL (default: 10s)"
     lead.add_argument(
-        "--kill-after", metavar="TIME", type=time_of, default=KILL_AFTER_SECONDS, help=text
+        "--kill-after", metavar="TIME", type=parse_duration, default=KILL_AFTER_SECONDS, help=text
     )
-    text = "lead only while the agent sees most of the members in its setting `expected`"
+    text = "lead only while the agent sees a majority of the members in its `expected` setting"
     lead.add_argument("--majority", action="store_true", help=text)
     lead.set_defaults(command=[])
 
 
 def run_lead(args: argparse.Namespace) -> int:
-    """Run a command while this agent leads under a name: one at a time of all that ask for it. It
-    has the term in COTERIE_TERM, and is ended when another member leads.
+    """Run a command while this agent is the elected leader; other candidates with the same NAME
+    wait. The command gets the leadership term in COTERIE_TERM, and is stopped if leadership is
+    lost.
 
-    The exit code is that of the command, as a shell has it.
+    Returns the command's exit code, following shell conventions.
     """
     if not args.command:
-        raise UsageError("no command follows", remedy=f"coterie lead {args.name} -- COMMAND")
+        raise UsageError("no command given", remedy=f"run `coterie lead {args.name} -- COMMAND`")
     candidacy = Candidacy(args)
     Thread(target=candidacy.run, daemon=True).start()
     try:
-        return _lead(args, candidacy.news)
+        return _lead(args, candidacy.events)
     finally:
-        candidacy.end()
+        candidacy.resign()
 
 
-def _lead(args: argparse.Namespace, news: SimpleQueue[Event | Exception]) -> int:
-    """Run the command when the agent says that it leads."""
+def _lead(args: argparse.Namespace, events: SimpleQueue[Event | Exception]) -> int:
+    """Wait for the election, then run the command and return its exit code."""
     try:
-        first = news.get(timeout=args.timeout)
+        first = events.get(timeout=args.timeout)
     except Empty:
-        raise NodeError(f"another member leads {args.name!r}") from None
+        raise NodeError(f"timed out: another member is the leader of {args.name!r}") from None
     if isinstance(first, Exception):
         raise first
     environment = os.environ | {"COTERIE_TERM": first["term"], "COTERIE_AGENT": first["agent"]}
     command = Command(args.command, environment, args.kill_after)
-    Thread(target=_end_when_lost, args=(command, args.name, news), daemon=True).start()
+    Thread(
+        target=_stop_when_leadership_lost, args=(command, args.name, events), daemon=True
+    ).start()
     return command.wait()
 
 
 class Candidacy:
-    """The wish to lead. Until this agent leads, it outlives everything, as a restart of the agent;
-    from then on, all that leaves the leadership with this agent, as a new token.
+    """A candidacy in an election, maintained by a background thread.
+
+    Before the election, the candidacy survives any interruption, including an agent restart. After
+    the election, it survives only interruptions that leave this agent the leader, such as a token
+    rotation.
     """
 
     def __init__(self, args: argparse.Namespace) -> None:
@@ -127,154 +147,163 @@ class Candidacy:
         self._id = ""
         self._query = {
             "majority": "true" if args.majority else None,
-            # If this process is killed, the agent leads on until the command has ended: see GUARD.
-            "linger": f"{ceil(args.kill_after + RETAKE_SECONDS)}s",
+            # If this process is killed, the agent keeps leadership until the watchdog has stopped
+            # the command.
+            "linger": f"{ceil(args.kill_after + CONFIRM_TIMEOUT_SECONDS)}s",
         }
-        self.news = SimpleQueue[Event | Exception]()
-        """That this agent leads, and then why it does not any more."""
+        self.events = SimpleQueue[Event | Exception]()
+        """Receives the election event, followed by the event or error that ends the leadership."""
 
     def run(self) -> None:
-        """Listen to the agent."""
-        troubles = Troubles()
+        """Campaign until elected, reconnecting as needed, and report the outcome to `events`."""
+        retrier = Retrier()
         try:
             while True:
-                with troubles.outlived(), client(self._args, SILENCE_SECONDS_MAX) as agent:
+                with retrier.attempt(), client(self._args, HEARTBEAT_TIMEOUT_SECONDS) as agent:
                     try:
-                        if self._has_led(agent):
+                        if self._campaign(agent):
                             return
                     finally:
                         if agent.streams:
-                            troubles.over()
+                            retrier.record_success()
                     raise AgentUnreachableError(f"the agent at {agent.agent} has left")
-        except Exception as error:  # noqa: BLE001  # it is raised in the main thread
-            self.news.put(error)
+        except Exception as error:  # noqa: BLE001
+            # The main thread re-raises the error.
+            self.events.put(error)
 
-    def _has_led(self, agent: Client) -> bool:
-        """Whether the agent has led, when it ends the stream."""
+    def _campaign(self, agent: Client) -> bool:
+        """Hold one candidacy stream open until it ends. Return whether the agent was elected."""
         self._id, term = token_hex(8), ""
         try:
             for event in agent.hold(*self._path, candidate=self._id, **self._query):
                 if event["kind"] == "leading":
                     term = event["term"]
-                    self.news.put(event | {"agent": agent.agent})
+                    self.events.put(event | {"agent": agent.agent})
                 elif term:
-                    self.news.put(event)
+                    self.events.put(event)
                     return True
         except NodeError as error:
             if not term:
                 raise
-            self.news.put(self._retaken(term, f"{error}; this agent leads on"))
+            self.events.put(self._hold_with_lease(term, f"{error}; this agent is still the leader"))
             return True
         if term:
-            self.news.put(NodeError("the agent has ended the stream"))
+            self.events.put(NodeError("the agent closed the stream"))
         return bool(term)
 
-    def _retaken(self, term: str, text: str) -> Exception:
-        """Keep the leadership without a stream, which has broken off, and say so with this text;
-        return why it is lost.
+    def _hold_with_lease(self, term: str, notice: str) -> Exception:
+        """Keep leadership with a renewable lease after the stream has broken.
+
+        Prints `notice` once the agent has confirmed `term`. Blocks until leadership is lost, and
+        returns the reason.
         """
         lease = f"{ceil(self._args.kill_after + LEASE_SECONDS)}s"
         query = {"ttl": lease, "majority": self._query["majority"]}
-        until, renewal = time.monotonic() + RETAKE_SECONDS, 0.0
+        deadline, next_renewal = time.monotonic() + CONFIRM_TIMEOUT_SECONDS, 0.0
         while True:
-            began = time.monotonic()
+            now = time.monotonic()
             try:
-                with client(self._args, RETAKE_SECONDS) as agent:
-                    if began >= renewal:  # seldom: each one is in the audit log
-                        found = agent.request("PUT", *self._path, self._id, query=query)
-                        renewal = began + LEASE_SECONDS / 2
+                with client(self._args, CONFIRM_TIMEOUT_SECONDS) as agent:
+                    # Renew rarely, because every renewal is written to the audit log.
+                    if now >= next_renewal:
+                        leader = agent.request("PUT", *self._path, self._id, query=query)
+                        next_renewal = now + LEASE_SECONDS / 2
                     else:
-                        found = agent.get(*self._path)
+                        leader = agent.get(*self._path)
             except AgentUnreachableError as error:
-                return error  # others may lead in a moment
-            except NodeError as error:  # as while a file with a token is written
-                if time.monotonic() > until:
+                # Another member may be elected at any moment.
+                return error
+            except NodeError as error:
+                # The error may be transient, for example while the token file is being rewritten.
+                if time.monotonic() > deadline:
                     return error
             else:
-                if found["term"] != term:
-                    return NodeError("the agent does not lead any more")
-                if text:
-                    say(text)
-                until, text = began + RETAKE_SECONDS, ""
-            time.sleep(LOOK_SECONDS)
+                if leader["term"] != term:
+                    return NodeError("the agent is no longer the leader")
+                if notice:
+                    warn(notice)
+                deadline, notice = now + CONFIRM_TIMEOUT_SECONDS, ""
+            time.sleep(POLL_INTERVAL_SECONDS)
 
-    def end(self) -> None:
-        """The command has ended, so others may lead."""
-        with suppress(NodeError, OSError), client(self._args, RESIGN_SECONDS_MAX) as agent:
+    def resign(self) -> None:
+        """Withdraw the candidacy, so that another member can be elected. Ignores errors."""
+        with suppress(NodeError, OSError), client(self._args, RESIGN_TIMEOUT_SECONDS) as agent:
             agent.request("DELETE", *self._path, self._id)
 
 
-def _end_when_lost(command: Command, name: str, news: SimpleQueue[Event | Exception]) -> None:
-    event = news.get()
-    why = str(event) if isinstance(event, Exception) else event["why"]
-    if command.runs:
-        say(f"the leadership {name!r} is lost: {why}")
-        command.end()
+def _stop_when_leadership_lost(
+    command: Command, name: str, events: SimpleQueue[Event | Exception]
+) -> None:
+    event = events.get()
+    reason = str(event) if isinstance(event, Exception) else event["why"]
+    if command.is_running:
+        warn(f"lost leadership of {name!r}: {reason}")
+        command.stop()
 
 
 class Command:
-    """A command that runs, and gets the signals that this process gets."""
+    """A child process that receives the signals sent to this process."""
 
-    def __init__(
-        self, words: Sequence[str], environment: dict[str, str], kill_after: float
-    ) -> None:
+    def __init__(self, argv: Sequence[str], environment: dict[str, str], kill_after: float) -> None:
         self._kill_after = kill_after
         self._process: subprocess.Popen[bytes] | None = None
-        self._early: list[int] = []
-        """Signals that came before there was a process."""
-        for number in PASSED_ON:
-            if signal.getsignal(number) is not signal.SIG_IGN:  # as with nohup
-                signal.signal(number, self._pass_on)
-        self._guard = _guard(kill_after)
+        self._pending_signals: list[int] = []
+        """Signals that arrived before the child was started."""
+        for number in FORWARDED_SIGNALS:
+            # Keep ignoring signals that are already ignored, such as SIGHUP under `nohup`.
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, self._forward_signal)
+        self._watchdog = _start_watchdog(kill_after)
         try:
-            process = subprocess.Popen(words, env=environment, start_new_session=True)
+            process = subprocess.Popen(argv, env=environment, start_new_session=True)
         except OSError as error:
             self._status = 127 if isinstance(error, FileNotFoundError) else 126
-            print(f"coterie: cannot run {words[0]}: {error.strerror}", file=sys.stderr)
+            print(f"coterie: cannot run {argv[0]}: {error.strerror}", file=sys.stderr)
             return
-        if self._guard is not None and self._guard.stdin is not None:
-            self._guard.stdin.write(f"{process.pid}\n".encode())
+        if self._watchdog is not None and self._watchdog.stdin is not None:
+            self._watchdog.stdin.write(f"{process.pid}\n".encode())
         self._process = process
-        # Suspended, this process could not end the command any more.
+        # Ignore Ctrl-Z, because a suspended process could not stop the command.
         signal.signal(signal.SIGTSTP, signal.SIG_IGN)
-        for early in self._early:
-            self._pass_on(early, None)
+        for pending in self._pending_signals:
+            self._forward_signal(pending, None)
 
-    def _pass_on(self, number: int, _: FrameType | None) -> None:
+    def _forward_signal(self, number: int, _: FrameType | None) -> None:
         if self._process is None:
-            self._early.append(number)
-        elif number in OF_TERMINAL:
+            self._pending_signals.append(number)
+        elif number in TERMINAL_SIGNALS:
             reach(self._process.pid, number)
         else:
             self._process.send_signal(number)
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self._process is not None and self._process.returncode is None
 
     def wait(self) -> int:
-        """Its exit status, when it and all processes of its group have ended."""
+        """Wait for the command to exit, stop the rest of its group, and return its exit code."""
         if self._process is None:
             return self._status
         status = self._process.wait()
-        self.end()
-        if self._guard is not None:
-            self._guard.kill()
-            self._guard.wait()
+        self.stop()
+        if self._watchdog is not None:
+            self._watchdog.kill()
+            self._watchdog.wait()
         return status if status >= 0 else 128 - status
 
-    def end(self) -> None:
-        """End its process group: with SIGTERM, and with SIGKILL when that does not help."""
+    def stop(self) -> None:
+        """Send SIGTERM to the process group, followed by SIGKILL after the grace period."""
         assert self._process is not None
         end(self._process, self._kill_after)
 
 
-def _guard(kill_after: float) -> subprocess.Popen[bytes] | None:
-    """A process that ends the command when this one has been killed."""
-    words = ["sh", "-c", GUARD, str(ceil(kill_after))]
-    with suppress(OSError):  # there is no shell
+def _start_watchdog(kill_after: float) -> subprocess.Popen[bytes] | None:
+    """Start a process that stops the command if this process is killed."""
+    argv = ["sh", "-c", WATCHDOG_SCRIPT, str(ceil(kill_after))]
+    # Run without a watchdog if the host has no shell.
+    with suppress(OSError):
         return subprocess.Popen(
-            words,
+            argv,
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,

@@ -1,7 +1,8 @@
-"""What verbs have in common that run until a signal ends them.
+"""Retry logic for subcommands that run until they receive a signal.
 
-Nobody watches them, so after their first success nothing else ends them: they say what is wrong,
-once, and try again. At the start, what waiting does not mend ends them at once.
+These subcommands usually run unattended. After their first success, they survive any error: they
+report it once and keep retrying. Before the first success, they exit immediately on any error that
+a retry cannot fix, so that configuration mistakes are noticed.
 """
 
 from __future__ import annotations
@@ -23,108 +24,123 @@ from coterie.agent.client import (
     AgentUntrustedError,
     Client,
 )
-from coterie.cli.output import complain, refused
+from coterie.cli.output import describe_os_error, print_error
 from coterie.cli.subcommands.common import client
 from coterie.node.errors import NodeError
 
-STREAM_TIMEOUT = 60.0
-"""Seconds without data after which a stream counts as dead; the agent sends a comment every ten."""
+STREAM_IDLE_TIMEOUT_SECONDS = 60.0
+"""A stream counts as dead after this long without data. The agent sends a keep-alive comment every
+ten seconds.
+"""
 
-RETRY_SECONDS = 1.0
-"""Seconds between two tries."""
+RETRY_INTERVAL_SECONDS = 1.0
 
-FULL = errno.ENOSPC, errno.EDQUOT
+DISK_FULL_ERRNOS = errno.ENOSPC, errno.EDQUOT
 
 
-class Troubles:
-    """What goes wrong while a verb goes on."""
+class Retrier:
+    """Decides whether to retry after an error, and suppresses repeated error messages.
 
-    def __init__(self, *, waits: bool = False, seconds: float = math.inf) -> None:
-        """`waits` is for a verb that may be started before its agent. After so many seconds, the
-        next trouble ends it.
-        """
-        self._waits = waits
-        self._seconds = seconds
-        self._until = time.monotonic() + seconds
-        self._said = ""
-        self.has_begun = False
-        """Whether the verb has succeeded once. From then on, it outlives everything."""
+    Args:
+        wait_for_agent: Retry connection errors even before the first success, for subcommands that
+            may start before the agent.
+        timeout: Give up at the first error after this many seconds.
+    """
+
+    def __init__(self, *, wait_for_agent: bool = False, timeout: float = math.inf) -> None:
+        self._wait_for_agent = wait_for_agent
+        self._timeout = timeout
+        self._deadline = time.monotonic() + timeout
+        self._last_message = ""
+        self.has_succeeded = False
+        """Whether an attempt has succeeded. If so, all errors are retried."""
 
     @property
-    def left(self) -> float:
-        """The seconds that are left."""
-        return self._until - time.monotonic()
+    def remaining_seconds(self) -> float:
+        return self._deadline - time.monotonic()
 
-    def over(self) -> None:
-        """All is well, so the next trouble is said even if it is the same."""
-        self.has_begun, self._said = True, ""
+    def record_success(self) -> None:
+        """Record a success, so that the next error is reported even if it repeats the last one."""
+        self.has_succeeded, self._last_message = True, ""
 
     @contextmanager
-    def outlived(self) -> Iterator[None]:
-        """Say what goes wrong in this block, and wait a moment. At the start, what will not pass is
-        raised.
+    def attempt(self) -> Iterator[None]:
+        """Report and suppress an error in the block, then sleep until the next retry is due.
+
+        A broken pipe always propagates. Before the first success, so does any non-transient error.
         """
         try:
             yield
         except Exception as error:
-            if isinstance(error, BrokenPipeError) or not (self.has_begun or self._passes(error)):
+            should_retry = self.has_succeeded or self._is_transient(error)
+            if isinstance(error, BrokenPipeError) or not should_retry:
                 raise
-            if self.left < RETRY_SECONDS:
-                raise NodeError(f"given up after {self._seconds:g} s", why=words(error)) from None
-            if (text := words(error)) != self._said:
-                say(text)
-                self._said = text
-            time.sleep(RETRY_SECONDS)
+            if self.remaining_seconds < RETRY_INTERVAL_SECONDS:
+                raise NodeError(
+                    f"gave up after {self._timeout:g} s", why=describe_error(error)
+                ) from None
+            if (message := describe_error(error)) != self._last_message:
+                warn(message)
+                self._last_message = message
+            time.sleep(RETRY_INTERVAL_SECONDS)
 
-    def _passes(self, error: Exception) -> bool:
+    def _is_transient(self, error: Exception) -> bool:
         match error:
             case AgentProblemError():
                 return error.status >= 500
             case AgentUnreachableError():
-                return self._waits and not isinstance(error, AgentUntrustedError)
+                return self._wait_for_agent and not isinstance(error, AgentUntrustedError)
             case OSError():
-                return error.errno in FULL
+                return error.errno in DISK_FULL_ERRNOS
         return False
 
 
-def words(error: Exception) -> str:
-    """An error as one line."""
-    return refused(error) if isinstance(error, OSError) else str(error) or type(error).__name__
+def describe_error(error: Exception) -> str:
+    if isinstance(error, OSError):
+        return describe_os_error(error)
+    return str(error) or type(error).__name__
 
 
-def say(text: str) -> None:
-    """Tell the operator; where stderr cannot be written, as on a full disk, go on all the same."""
+def warn(message: str) -> None:
+    """Print `message` to stderr, ignoring write errors such as a full disk."""
     with suppress(OSError):
-        complain(text)
+        print_error(message)
 
 
-def items(
+def reconnecting_stream(
     args: argparse.Namespace,
-    ask: Callable[[Client], Iterator[dict[str, Any]]],
-    patience: float = math.inf,
+    open_stream: Callable[[Client], Iterator[dict[str, Any]]],
+    reconnect_timeout: float = math.inf,
 ) -> Iterator[dict[str, Any]]:
-    """Iterate over the items of a stream. When it ends or breaks off, it is asked for again, also
-    at an agent that has started anew, and with what is in the file of the token then. After so many
-    seconds without a stream, the items end if the agent had left, else an error is raised.
+    """Yield the items of a stream, and reopen the stream whenever it closes or breaks.
+
+    Each attempt creates a new client, so it picks up a restarted agent and a rotated token file.
+    After `reconnect_timeout` seconds without a stream, iteration stops if the agent left
+    gracefully, and raises `AgentUnreachableError` otherwise.
     """
-    troubles, has_left, until = Troubles(), False, math.inf
-    while time.monotonic() < until:
-        with troubles.outlived(), client(args, STREAM_TIMEOUT) as agent:
-            is_whole = False
+    retrier, has_left, deadline = Retrier(), False, math.inf
+    while time.monotonic() < deadline:
+        with retrier.attempt(), client(args, STREAM_IDLE_TIMEOUT_SECONDS) as agent:
+            closed_cleanly = False
             try:
-                yield from ask(agent)
-                is_whole = True
+                yield from open_stream(agent)
+                closed_cleanly = True
             finally:
                 if agent.streams:
-                    troubles.over()
-                    has_left, until = is_whole, time.monotonic() + patience
+                    retrier.record_success()
+                    has_left, deadline = closed_cleanly, time.monotonic() + reconnect_timeout
             raise AgentUnreachableError(f"the agent at {agent.agent} has left")
     if not has_left:
-        raise AgentUnreachableError(f"the stream broke off, and none began within {patience:g} s")
+        raise AgentUnreachableError(
+            f"the stream broke off and could not be reopened within {reconnect_timeout:g} s"
+        )
 
 
-def tell(line: str) -> None:
-    """Print a line at once. In a file on a full disk, it waits for room."""
+def print_line(line: str) -> None:
+    """Print and flush `line`. If stdout is a regular file, retry until the write succeeds.
+
+    This lets a subcommand that is redirected to a file survive a full disk.
+    """
     try:
         print(line, flush=True)
     except OSError:
@@ -132,9 +148,9 @@ def tell(line: str) -> None:
             raise
     else:
         return
-    troubles = Troubles()
-    troubles.has_begun = True
+    retrier = Retrier()
+    retrier.has_succeeded = True
     while True:
-        with troubles.outlived():
+        with retrier.attempt():
             sys.stdout.flush()
             return

@@ -1,6 +1,5 @@
-"""The verbs about members: the list, joining, round trips, tags, diagnostics, force-leave.
-
-A verb that changes something prints nothing, unless JSON is asked for.
+"""Membership subcommands: `members`, `join`, `rtt`, `force-leave`, `why`, `reachability` and
+`tags`.
 """
 
 from __future__ import annotations
@@ -9,12 +8,12 @@ import argparse
 import json
 
 from coterie.agent.client import AgentProblemError
-from coterie.cli.output import complain, natural, print_json
+from coterie.cli.output import natural_sort_key, print_error, print_json
 from coterie.cli.subcommands.common import (
     Subparsers,
     add_group,
-    add_verb,
-    ask_long,
+    add_subcommand,
+    blocking_request,
     pair,
     read,
     show,
@@ -23,102 +22,107 @@ from coterie.cli.subcommands.common import (
 )
 from coterie.node.errors import NodeError
 
-TAGS_SHOWN = 60
-"""Characters of a member's tags in the table; they may have thousands."""
+MAX_TAG_CHARS_SHOWN = 60
+"""The table truncates each member's tags, which can be thousands of characters long."""
 
 
 def add(subparsers: Subparsers) -> None:
-    add_verb(subparsers, "members", run_members)
-    join = add_verb(subparsers, "join", run_join)
-    text = "the gossip address of a member"
+    add_subcommand(subparsers, "members", run_members)
+    join = add_subcommand(subparsers, "join", run_join)
+    text = "gossip address of an existing member"
     join.add_argument("addresses", metavar="HOST:PORT", nargs="+", help=text)
-    rtt = add_verb(subparsers, "rtt", run_rtt)
-    rtt.add_argument("a", metavar="A", help="the name of a member")
-    rtt.add_argument("b", metavar="B", nargs="?", help="that of another (default: the agent)")
-    gone = add_verb(subparsers, "force-leave", run_force_leave)
-    gone.add_argument("names", metavar="NAME", nargs="+", help="the name of a member")
-    why = add_verb(subparsers, "why", run_why)
-    why.add_argument("name", metavar="NAME", help="the name of the member")
-    add_verb(subparsers, "reachability", run_reachability)
-    actions = add_group(
-        subparsers, "tags", "show or change the agent's tags, which all members see"
+    rtt = add_subcommand(subparsers, "rtt", run_rtt)
+    rtt.add_argument("a", metavar="A", help="name of the first member")
+    rtt.add_argument(
+        "b", metavar="B", nargs="?", help="name of the second member (default: the agent)"
     )
-    add_verb(actions, "get", run_tags_get)
-    tags = add_verb(actions, "set", run_tags_set)
-    tags.add_argument("tags", metavar="KEY=VALUE", type=pair, nargs="+", help="like role=db")
-    tags = add_verb(actions, "delete", run_tags_delete)
-    tags.add_argument("keys", metavar="KEY", nargs="+", help="like role")
+    force_leave = add_subcommand(subparsers, "force-leave", run_force_leave)
+    force_leave.add_argument("names", metavar="NAME", nargs="+", help="name of a failed member")
+    why = add_subcommand(subparsers, "why", run_why)
+    why.add_argument("name", metavar="NAME", help="name of the member")
+    add_subcommand(subparsers, "reachability", run_reachability)
+    actions = add_group(subparsers, "tags", "show or change the tags that the agent advertises")
+    add_subcommand(actions, "get", run_tags_get)
+    tags = add_subcommand(actions, "set", run_tags_set)
+    tags.add_argument(
+        "tags", metavar="KEY=VALUE", type=pair, nargs="+", help="a tag, such as role=db"
+    )
+    tags = add_subcommand(actions, "delete", run_tags_delete)
+    tags.add_argument("keys", metavar="KEY", nargs="+", help="a tag key, such as role")
 
 
 def run_members(args: argparse.Namespace) -> int:
     """List the members of the cluster."""
     content = read(args, "v1", "members")
     rows = []
-    for member in sorted(content["members"], key=lambda member: natural(member["name"])):
+    for member in sorted(content["members"], key=lambda member: natural_sort_key(member["name"])):
         rtt = "-" if member["rtt"] is None else f"{member['rtt'] * 1000:.1f}ms"
         tags = ",".join(f"{key}={value}" for key, value in member["tags"].items()) or "-"
-        tags = tags if len(tags) <= TAGS_SHOWN else tags[: TAGS_SHOWN - 1] + "…"
+        tags = tags if len(tags) <= MAX_TAG_CHARS_SHOWN else tags[: MAX_TAG_CHARS_SHOWN - 1] + "…"
         rows.append((member["name"], member["address"], member["state"], rtt, tags, member["id"]))
     return show_table(args, content, ("NAME", "ADDRESS", "STATE", "RTT", "TAGS", "ID"), rows)
 
 
 def run_join(args: argparse.Namespace) -> int:
-    """Join the cluster of another member; exit code 1 when none answers."""
+    """Join a cluster through existing members; exits with 1 if none of them responds."""
     body = json.dumps({"addresses": args.addresses})
-    content = ask_long(args, "POST", "v1", "members", "join", body=body)
-    silent = content.get("silent", [])  # an older agent does not wait
+    content = blocking_request(args, "POST", "v1", "members", "join", body=body)
+    # Older agents do not wait for responses, and do not send this field.
+    silent = content.get("silent", [])
     for address in silent:
-        why = f"no member answers at {address} (waited {args.timeout:g} s)"
-        complain(f"{why}; try: the gossip address of a running agent, as `coterie info` prints it")
-    met = [address for address in content["addresses"] if address not in silent]
-    show(args, content, f"joined through {', '.join(met)}" if met else "")
-    return 0 if met else 1
+        message = f"no response from {address} within {args.timeout:g} s"
+        print_error(
+            f"{message}; try: use a running agent's gossip address, as shown by `coterie info`"
+        )
+    joined = [address for address in content["addresses"] if address not in silent]
+    show(args, content, f"joined through {', '.join(joined)}" if joined else "")
+    return 0 if joined else 1
 
 
 def run_rtt(args: argparse.Namespace) -> int:
-    """Print the round trip between two members; exit code 1 while it is not known."""
+    """Print the round-trip time between two members; exits with 1 if it is not known yet."""
     content = read(args, "v1", "rtt", args.a, *([] if args.b is None else [args.b]))
     return show(args, content, f"{content['rtt'] * 1000:.3f} ms")
 
 
 def run_force_leave(args: argparse.Namespace) -> int:
-    """Say that failed members will not return; the whole cluster then takes them for left.
+    """Mark failed members as permanently gone; the whole cluster then treats them as left.
 
-    All that can be are taken for left, also when one cannot.
+    An error for one name does not stop the remaining names from being processed.
     """
-    refused = []
+    errors = []
     for name in args.names:
         try:
             content = write(args, "POST", "v1", "members", name, "force-leave")
         except AgentProblemError as problem:
-            refused.append(problem)
+            errors.append(problem)
         else:
-            show(args, content, f"{content['name']} counts as left")
-    if len(refused) > 1:
-        raise NodeError("; ".join(map(str, refused)))
-    if refused:
-        raise refused[0]
+            show(args, content, f"{content['name']} marked as left")
+    if len(errors) > 1:
+        raise NodeError("; ".join(map(str, errors)))
+    if errors:
+        raise errors[0]
     return 0
 
 
 def run_why(args: argparse.Namespace) -> int:
-    """Tell why a member was suspected or declared failed."""
+    """Explain why a member was suspected or declared failed."""
     content = read(args, "v1", "members", args.name, "why")
     if args.output == "json":
         print_json(content)
         return 0
     if not content["cases"]:
-        print(f"{content['name']} was never suspected, as far as this agent knows")
+        print(f"this agent has no record of {content['name']} being suspected")
     for case in content["cases"]:
         print(case["words"])
     return 0
 
 
 def run_reachability(args: argparse.Namespace) -> int:
-    """List members that do not reach each other; exit code 1 if there are any."""
+    """List pairs of members that cannot reach each other; exits with 1 if there are any."""
     content = read(args, "v1", "reachability")
     if not (content["unreached"] or content["silent"]):
-        return show(args, content, "every member reaches every other")
+        return show(args, content, "all members can reach each other")
     rows = [
         (each["from"], each["to"], "others do" if each["others"] else "no other does")
         for each in content["unreached"]
@@ -136,15 +140,15 @@ def run_tags_get(args: argparse.Namespace) -> int:
 
 
 def run_tags_set(args: argparse.Namespace) -> int:
-    """Set tags, all or none of them."""
+    """Set one or more tags atomically."""
     content = write(args, "PUT", "v1", "tags", body=json.dumps(dict(args.tags)))
     return show(args, content, "")
 
 
 def run_tags_delete(args: argparse.Namespace) -> int:
-    """Delete tags.
+    """Delete one or more tags.
 
-    They are deleted one by one, up to the first that is absent; then the exit code is 1.
+    Tags are deleted in order. The first missing tag stops the command with exit code 1.
     """
     content = {}
     for key in args.keys:

@@ -1,4 +1,6 @@
-"""The verbs for messages: event and query send them, events and monitor follow a stream."""
+"""The `event` and `query` subcommands, which send messages, and `events` and `monitor`, which
+stream them.
+"""
 
 from __future__ import annotations
 
@@ -10,60 +12,65 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 
-from coterie.cli.output import COLORS, colored, is_terminal, json_text, printable, value_text
+from coterie.cli.output import COLORS, colored, format_json, format_value, is_terminal, printable
 from coterie.cli.subcommands.common import (
-    REQUEST_TIMEOUT,
+    REQUEST_TIMEOUT_SECONDS,
     Subparsers,
     UsageError,
-    add_verb,
+    add_subcommand,
     client,
     show,
     show_table,
 )
-from coterie.cli.subcommands.long_running import items, tell
+from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
 from coterie.node.tag_filters import parse, selected
 
-RESTART_SECONDS = 10.0
-"""For how long an agent may be away before the verbs that follow its events end."""
+RECONNECT_TIMEOUT_SECONDS = 10.0
+"""How long `events` and `monitor` wait for the agent to come back before they exit."""
 
 
 def add(subparsers: Subparsers) -> None:
-    event = add_verb(subparsers, "event", run_event)
+    event = add_subcommand(subparsers, "event", run_event)
     _add_topic(event)
-    query = add_verb(subparsers, "query", run_query, timeout=5.0)
+    query = add_subcommand(subparsers, "query", run_query, timeout=5.0)
     _add_topic(query)
-    add_where(query, condition, "ask only members")
-    text = "ask only this member"
+    add_where_option(query, condition, "query only members")
+    text = "query only this member; may be repeated"
     query.add_argument("--node", metavar="NAME", action="append", default=[], help=text)
-    text = "send each answer through N other members too"
+    text = "also relay each response through N other members"
     query.add_argument("--relays", metavar="N", type=int, default=0, help=text)
-    add_timestamps(add_verb(subparsers, "events", run_events, timeout=None))
-    add_timestamps(add_verb(subparsers, "monitor", run_monitor, timeout=None))
+    add_stream_options(add_subcommand(subparsers, "events", run_events, timeout=None))
+    add_stream_options(add_subcommand(subparsers, "monitor", run_monitor, timeout=None))
 
 
-def add_timestamps(parser: argparse.ArgumentParser) -> None:
-    """Add the option of the verbs that call `follow`."""
-    text = "begin each line with the local time, also when this is not a terminal"
+def add_stream_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options of the subcommands that call `follow`."""
+    text = "prefix each line with the local time, even if stdout is not a terminal"
     parser.add_argument("--timestamps", action="store_true", help=text)
-    # These verbs do that anyway, but `tail`, `docker logs` and `journalctl` have to be told.
+    # These subcommands always follow. The flag is accepted because users know it from `tail`,
+    # `docker logs` and `journalctl`.
     parser.add_argument("-f", "--follow", action="store_true", help=argparse.SUPPRESS)
 
 
-def add_where(parser: argparse.ArgumentParser, kind: Callable[[str], Any], whom: str) -> None:
-    """Add the option that chooses members by their tags."""
-    text = f"{whom} with this tag; in a pattern, * is any text and ? any character"
+def add_where_option(
+    parser: argparse.ArgumentParser, convert: Callable[[str], Any], help_prefix: str
+) -> None:
+    """Add the `--where` option, which selects members by tag."""
+    text = f"{help_prefix} with this tag; in a pattern, * matches any text and ? one character"
     form = "TAG=TEXT|TAG~PATTERN"
-    parser.add_argument("--where", metavar=form, type=kind, action="append", default=[], help=text)
+    parser.add_argument(
+        "--where", metavar=form, type=convert, action="append", default=[], help=text
+    )
 
 
 def _add_topic(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("topic", help="a name that programs listen for")
-    parser.add_argument("payload", nargs="?", help="a text; with --json, any JSON")
-    parser.add_argument("--json", action="store_true", help="the payload is JSON")
+    parser.add_argument("topic", help="the topic that applications subscribe to")
+    parser.add_argument("payload", nargs="?", help="a string, or any JSON value with --json")
+    parser.add_argument("--json", action="store_true", help="parse the payload as JSON")
 
 
 def condition(text: str) -> tuple[str, str, str]:
-    """One ``--where``: see `parse`."""
+    """Parse one `--where` value; see `node/tag_filters.py` for the syntax."""
     try:
         return parse(text)
     except ValueError as error:
@@ -75,12 +82,12 @@ def _payload(args: argparse.Namespace) -> Any:
         try:
             return json.loads(args.payload)
         except (ValueError, RecursionError) as error:
-            raise UsageError(f"the payload is not JSON: {error}") from None
+            raise UsageError(f"the payload is not valid JSON: {error}") from None
     return args.payload
 
 
 def run_event(args: argparse.Namespace) -> int:
-    """Send an event to the programs at all members."""
+    """Broadcast a user event to all members."""
     body = json.dumps({"topic": args.topic, "payload": _payload(args)})
     with client(args) as agent:
         content = agent.request("POST", "v1", "broadcast", body=body)
@@ -88,64 +95,70 @@ def run_event(args: argparse.Namespace) -> int:
 
 
 def run_query(args: argparse.Namespace) -> int:
-    """Ask the programs at all members (or at some), and print their answers."""
+    """Send a query and print the members' responses."""
     body: dict[str, Any] = {"topic": args.topic, "payload": _payload(args), "relays": args.relays}
     where = selected(args.where) | ({"names": args.node} if args.node else {})
     body |= {"timeout": args.timeout} | ({"where": where} if where else {})
-    # The agent may use the whole time-out; its answer needs some more.
-    with client(args, args.timeout + REQUEST_TIMEOUT) as agent:
+    # The agent may block for the full timeout, so allow extra time for its response.
+    with client(args, args.timeout + REQUEST_TIMEOUT_SECONDS) as agent:
         content = agent.request("POST", "v1", "query", body=json.dumps(body))
-    rows = [(each["responder"], value_text(each["payload"])) for each in content["answers"]]
+    rows = [(each["responder"], format_value(each["payload"])) for each in content["answers"]]
     rows += [(name, "-") for name in content["silent"]]
     show_table(args, content, ("NAME", "ANSWER"), rows)
     return 0 if content["answers"] else 1
 
 
 def run_events(args: argparse.Namespace) -> int:
-    """Print each change of the member table, until Ctrl-C."""
-    return follow(args, "events", patience=RESTART_SECONDS)
+    """Stream membership changes until Ctrl-C."""
+    return follow(args, "events", reconnect_timeout=RECONNECT_TIMEOUT_SECONDS)
 
 
 def run_monitor(args: argparse.Namespace) -> int:
-    """Print the agent's log and all events, until Ctrl-C."""
-    return follow(args, "monitor", patience=RESTART_SECONDS)
+    """Stream the agent's log and all events until Ctrl-C."""
+    return follow(args, "monitor", reconnect_timeout=RECONNECT_TIMEOUT_SECONDS)
 
 
-def follow(args: argparse.Namespace, *stream: str, patience: float = math.inf, **query: str) -> int:
-    """Print what a stream says, a line for each item, until interrupted.
+def follow(
+    args: argparse.Namespace, *stream: str, reconnect_timeout: float = math.inf, **query: str
+) -> int:
+    """Print one line for each item of a stream, until interrupted.
 
-    The local time begins a line in a terminal. Elsewhere it has to be asked for: programs take the
-    first word of a line for what has happened. An object has the time in UTC.
+    Lines start with the local time on a terminal. Elsewhere this requires `--timestamps`, because
+    scripts read the first word of a line as the event type. JSON output has the time in UTC.
     """
     has_time = args.timestamps or is_terminal(sys.stdout)
-    for event in items(args, lambda agent: agent.stream("v1", *stream, **query), patience):
+    for event in reconnecting_stream(
+        args, lambda agent: agent.stream("v1", *stream, **query), reconnect_timeout
+    ):
         now = datetime.now(UTC)
         if args.output == "json":
             time = now.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-            tell(json_text(event | {"time": time}))
+            print_line(format_json(event | {"time": time}))
         else:
             local = now.astimezone().replace(tzinfo=None).isoformat(" ", "milliseconds")
             first, space, rest = printable(words(event)).partition(" ")
             line = colored(first, COLORS.get(first)) + space + rest
-            tell(f"{local} {line}" if has_time else line)
+            print_line(f"{local} {line}" if has_time else line)
     return 0
 
 
 def words(event: dict[str, Any]) -> str:
-    """An item of a stream as one line."""
+    """Format a stream item as one line of text."""
     match event["kind"]:
         case "member":
             rival = f", rival at {event['rival']}" if "rival" in event else ""
             member = event["member"]
             return f"{event['event']} {member['name']} {member['address']}{rival}"
         case "event":
-            return f"event {event['topic']} from {event['origin']}: {value_text(event['payload'])}"
+            return (
+                f"event {event['topic']} from {event['origin']}: {format_value(event['payload'])}"
+            )
         case "lost":
-            return f"{event['missed']} events of {event['origin']} are lost"
+            return f"{event['missed']} events from {event['origin']} were lost"
         case "lagged":
-            return f"{event['missed']} lines were left out: too many at once"
+            return f"{event['missed']} lines were dropped: the client fell behind"
         case "arrived" | "departed" as kind:
             entry = event["entry"]
-            return f"{kind} {entry if isinstance(entry, str) else value_text(entry)}"
+            return f"{kind} {entry if isinstance(entry, str) else format_value(entry)}"
         case _:
             return f"{event['level']} {event['message']}"

@@ -1,4 +1,4 @@
-"""The parser of a command line: the options before a verb, the verb, and what its errors say."""
+"""The argument parser: global options, grouped help, and suggestions for mistyped input."""
 
 from __future__ import annotations
 
@@ -6,14 +6,20 @@ import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NoReturn
 
-from coterie.cli.output import brief, complain
-from coterie.cli.subcommands import registry as verbs
+from coterie.cli.output import print_error, shorten_help
+from coterie.cli.subcommands import registry
+from coterie.cli.subcommands.argparse_internals import (
+    ExtensibleFormatter,
+    ExtensibleParser,
+    options_by_flag,
+    subcommand_help_entries,
+)
 from coterie.cli.subcommands.common import add_options
 
-USAGE = 2
-"""The exit code for a command line that makes no sense."""
+EXIT_USAGE = 2
+"""The exit code for an invalid command line."""
 
-HABITS = {
+FOREIGN_NAMES = {
     "members": "ls list nodes ps",
     "services": "catalog maint",
     "names": "keys ls list",
@@ -45,9 +51,11 @@ HABITS = {
     "--ca": "--cacert --cafile -ca-file",
     "--color never": "--no-color",
 }
-"""What other commands call a verb, an action or an option of ours."""
+"""For each subcommand, action or option, the names that other tools use for it. These names only
+produce suggestions; they are not aliases.
+"""
 
-WITH_VALUE = (
+GLOBAL_OPTIONS_WITH_VALUE = (
     "--agent",
     "--ca",
     "--cert",
@@ -58,193 +66,183 @@ WITH_VALUE = (
     "--timeout",
     "--color",
 )
-"""The options before a verb that are followed by a value."""
+"""The options that take a value and may appear before the subcommand."""
 
-OTHER_VERBS = {
-    "bench": "measure speed and memory on this machine (in a clone of the repository)",
-    "sim": "simulate whole clusters, with faults, in virtual time",
+PLUGIN_HELP = {
+    "bench": "benchmark speed and memory on this host (needs a clone of the repository)",
+    "sim": "run the deterministic cluster simulator with injected faults",
 }
-"""The help for verbs of other packages, which are not loaded for it."""
+"""Help text for subcommands from other packages, so that `--help` does not have to import them."""
 
 WELCOME = """\
 coterie: shared state and membership for processes, without a server
 
-Three commands to try first:
-  coterie demo                       five agents: kill one, cut them apart, heal
-  coterie agent                      run a member here; stop it with Ctrl-C
-  coterie counter increment visits   in another terminal: write to the agent
+Getting started:
+  coterie demo                       see a cluster survive a crash and a split
+  coterie agent                      run a cluster member; stop it with Ctrl-C
+  coterie counter increment visits   write to that agent from another terminal
 
 Then try `coterie counter get visits` and `coterie members`.
-`coterie --help` lists all verbs, `coterie VERB --help` explains one.
+Run `coterie --help` to list subcommands, or `coterie help NAME` for details.
 """
 
 
-class Help(argparse.HelpFormatter):
-    """Help of 80 columns, with one line for each verb. argparse would look up the width of the
-    terminal before any verb runs.
+class HelpFormatter(ExtensibleFormatter):
+    """Formats help for 80 columns, with one line per subcommand.
+
+    The width is fixed because argparse would otherwise look up the terminal size on every run.
     """
 
     def __init__(self, prog: str) -> None:
         super().__init__(prog, max_help_position=18, width=78)
 
-    def _expand_help(self, action: argparse.Action) -> str:
-        text = super()._expand_help(action)
-        is_verb = isinstance(action, argparse._SubParsersAction._ChoicesPseudoAction)
-        return brief(text) if is_verb else text
+    def format_subcommand_help(self, text: str) -> str:
+        return shorten_help(text)
 
 
-class Parser(argparse.ArgumentParser):
-    """An argparse parser whose errors are one line, and that takes options between arguments."""
+class Parser(ExtensibleParser):
+    """An argument parser that reports errors on one line and suggests corrections for typos."""
 
-    def __init__(self, **options: Any) -> None:
-        super().__init__(**{"formatter_class": Help} | options)
-        self.verbs: Mapping[str, Parser] = {}
-        """The parsers of the verbs or actions that come next."""
+    def __init__(self, **kwargs: Any) -> None:
+        super().__init__(**{"formatter_class": HelpFormatter} | kwargs)
+        self.subcommands: Mapping[str, Parser] = {}
+        """The parsers of the subcommands or actions below this parser, by name."""
 
-    def add_subparsers(self, **options: Any) -> Any:
-        """As in argparse, which would load more for the start of the usage."""
-        subparsers = super().add_subparsers(prog=self.prog, **options)
-        self.verbs = subparsers.choices
+    def add_subparsers(self, **kwargs: Any) -> Any:
+        # Passing `prog` stops argparse from formatting a usage line to derive it, which is slow.
+        subparsers = super().add_subparsers(prog=self.prog, **kwargs)
+        self.subcommands = subparsers.choices
         return subparsers
 
     def error(self, message: str) -> NoReturn:
-        """Print the error with a hint to the help, and exit."""
-        complain(f"{message}; try: {self.prog} --help")
-        self.exit(USAGE)
+        """Print `message` with a pointer to `--help`, and exit."""
+        print_error(f"{message}; try: {self.prog} --help")
+        self.exit(EXIT_USAGE)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """As in argparse, but the parser of the verb itself refuses what it does not know. So the
-        error names the option that was probably meant, and the right help.
+        """Parse `args`, and reject unknown arguments instead of returning them.
 
-        A verb with the default `command` gets all that follows `--` as that, as it is.
+        Rejecting them in the subcommand's own parser lets the error suggest an option of that
+        subcommand and point to the right help.
+
+        If the subcommand has a default named `command`, everything after `--` is stored there
+        without being parsed.
         """
         if args and "--" in args and self.get_default("command") is not None:
-            at = args.index("--")
-            self.set_defaults(command=args[at + 1 :])
-            args = args[:at]
-        found, rest = super().parse_known_args(args, namespace)
-        if rest:
-            self.refuse(rest)
-        return found, rest
+            separator = args.index("--")
+            self.set_defaults(command=args[separator + 1 :])
+            args = args[:separator]
+        parsed, unknown = super().parse_known_args(args, namespace)
+        if unknown:
+            self.reject_unknown(unknown)
+        return parsed, unknown
 
-    def refuse(self, arguments: Sequence[str]) -> NoReturn:
-        near = meant(arguments[0].partition("=")[0], [*self._option_string_actions])
+    def reject_unknown(self, arguments: Sequence[str]) -> NoReturn:
+        """Report unrecognized `arguments` with a suggestion, and exit."""
+        hint = did_you_mean(arguments[0].partition("=")[0], [*options_by_flag(self)])
         if self.get_default("command") is not None and not arguments[0].startswith("-"):
-            near = " (a command follows after --)"
-        self.error(f"unrecognized arguments: {' '.join(arguments)}{near}")
+            hint = " (put the command after --)"
+        self.error(f"unrecognized arguments: {' '.join(arguments)}{hint}")
 
-    def _get_value(self, action: argparse.Action, arg_string: str) -> Any:
-        """One of a few words may be written in any letter case."""
-        choices = () if action.choices is self.verbs else action.choices or ()
-        if arg_string not in choices and arg_string.lower() in choices:
-            arg_string = arg_string.lower()
-        return super()._get_value(action, arg_string)
+    def normalize_value(self, action: argparse.Action, text: str) -> str:
+        """Match choices case-insensitively, except for the names of subcommands."""
+        choices = () if action.choices is self.subcommands else action.choices or ()
+        return text.lower() if text not in choices and text.lower() in choices else text
 
-    def _check_value(self, action: argparse.Action, value: Any) -> None:
-        """Name the verb that was probably meant. argparse would list all of them."""
-        if not self.verbs or action.choices is not self.verbs or value in self.verbs:
-            super()._check_value(action, value)
+    def validate_value(self, action: argparse.Action, value: Any) -> None:
+        """Reject an unknown subcommand with a suggestion; argparse would list every choice."""
+        if not self.subcommands or action.choices is not self.subcommands:
             return
-        kind = str(action.metavar).lower()
-        names = [name for name in self.verbs if not name.startswith("-")]
-        near = meant(value, names)
-        if not near and "get" in names:
-            near = f" (did you mean get {value}?)"
-        self.error(f"{value!r} is not {'an' if kind == 'action' else 'a'} {kind}{near}")
-
-    def _match_arguments_partial(
-        self, actions: Sequence[argparse.Action], arg_strings_pattern: str
-    ) -> list[int]:
-        """The number of words that each argument takes. An optional argument may also follow an
-        option, as in `coterie event deploy --json 7`; argparse itself can do that from Python 3.13
-        on.
-        """
-        counts = super()._match_arguments_partial(actions, arg_strings_pattern)
-        if arg_strings_pattern[sum(counts) :].startswith("O"):
-            while counts and not counts[-1]:
-                counts.pop()
-        return counts
+        if value in self.subcommands:
+            return
+        names = [name for name in self.subcommands if not name.startswith("-")]
+        hint = did_you_mean(value, names)
+        if not hint and "get" in names:
+            hint = f" (did you mean get {value}?)"
+        self.error(f"unknown {str(action.metavar).lower()} {value!r}{hint}")
 
 
-class Top(Parser):
-    """The parser of the command itself. Its help has the verbs under their headings."""
+class RootParser(Parser):
+    """The top-level parser, whose help lists the subcommands in groups."""
 
-    def add_subparsers(self, **options: Any) -> Any:
-        """As in `Parser`, whose class the parsers of the verbs have."""
-        self._subparsers_action = super().add_subparsers(parser_class=Parser, **options)
-        return self._subparsers_action
+    def add_subparsers(self, **kwargs: Any) -> Any:
+        return super().add_subparsers(parser_class=Parser, **kwargs)
 
     def format_help(self) -> str:
-        """The usage, the verbs group by group, and the options."""
-        formatter = self._get_formatter()
-        formatter.add_usage(self.usage, self._actions, self._mutually_exclusive_groups)
+        formatter = HelpFormatter(self.prog)
+        formatter.add_usage(self.usage, [], [])
         formatter.add_text(self.description)
-        listed = {each.dest: each for each in self._subparsers_action._choices_actions}
-        groups = {
+        entries = {entry.dest: entry for entry in subcommand_help_entries(self)}
+        sections = {
             heading: [
-                listed.pop(verb) for verb in " ".join(group.values()).split() if verb in listed
+                entries.pop(name) for name in " ".join(group.values()).split() if name in entries
             ]
-            for heading, group in verbs.GROUPS.items()
+            for heading, group in registry.GROUPS.items()
         }
-        groups["other packages"] = [*listed.values()]
-        groups["options"] = self._get_optional_actions()
-        for heading, actions in groups.items():
+        sections["other packages"] = [*entries.values()]
+        sections["options"] = [*dict.fromkeys(options_by_flag(self).values())]
+        for heading, actions in sections.items():
             formatter.start_section(heading)
             formatter.add_arguments(actions)
             formatter.end_section()
         return formatter.format_help()
 
 
-def meant(word: str, known: Sequence[str], alike: float = 0.6) -> str:
-    """A question for the one of these words that was probably meant, if any."""
+def did_you_mean(word: str, known: Sequence[str], cutoff: float = 0.6) -> str:
+    """Return a " (did you mean X?)" hint for `word`, or "" if nothing in `known` is close.
+
+    Names from other tools (`FOREIGN_NAMES`) take precedence over similar spellings. `cutoff` is the
+    minimum similarity, from 0 to 1.
+    """
     from difflib import get_close_matches
 
-    near = [ours for ours, others in HABITS.items() if word in others.split()]
-    near = [ours for ours in near if ours.split()[0] in (*known, "kill")]
-    near += get_close_matches(word, known, 1, alike)
-    return f" (did you mean {near[0]}?)" if near else ""
+    matches = [name for name, foreign in FOREIGN_NAMES.items() if word in foreign.split()]
+    matches = [name for name in matches if name.split()[0] in (*known, "kill")]
+    matches += get_close_matches(word, known, 1, cutoff)
+    return f" (did you mean {matches[0]}?)" if matches else ""
 
 
-def words_of(arguments: Sequence[str]) -> Iterator[str]:
-    """The arguments from the verb on: without the options before it, and their values."""
+def skip_global_options(arguments: Sequence[str]) -> Iterator[str]:
+    """Yield the subcommand and everything after it, skipping leading options and their values."""
     words = iter(arguments)
     for word in words:
         if not word.startswith("-"):
             yield word
             yield from words
-        elif word in WITH_VALUE:
+        elif word in GLOBAL_OPTIONS_WITH_VALUE:
             next(words, None)
 
 
-def parser(verb: str) -> Top:
-    """The parser for this verb. For an unknown one it has all verbs, but never loads those of other
-    packages.
+def build_parser(subcommand: str) -> RootParser:
+    """Build a parser for `subcommand`, importing only the modules that it needs.
+
+    If `subcommand` is unknown, the parser lists all subcommands, but plugins are still not loaded.
     """
     description = WELCOME.partition("\n")[0]
-    top = Top(
+    root = RootParser(
         prog="coterie",
-        usage="%(prog)s [OPTION ...] VERB ...",
+        usage="%(prog)s [OPTION ...] SUBCOMMAND ...",
         description=description,
         allow_abbrev=False,
     )
-    top.add_argument("-V", "--version", action="store_true", help="print the version")
-    add_options(top)
-    subparsers = top.add_subparsers(metavar="VERB", required=True)
-    verbs.add(subparsers, verb)
-    subparsers.add_parser("help", help="explain a verb: `coterie help members`")
+    root.add_argument("-V", "--version", action="store_true", help="print the version")
+    add_options(root)
+    subparsers = root.add_subparsers(metavar="SUBCOMMAND", required=True)
+    registry.add(subparsers, subcommand)
+    subparsers.add_parser("help", help="show help for a subcommand, as in `coterie help members`")
     subparsers.add_parser("version", help="print the version")
-    if verb not in subparsers.choices:
-        _add_others(subparsers, verb)
-    return top
+    if subcommand not in subparsers.choices:
+        _add_plugins(subparsers, subcommand)
+    return root
 
 
-def _add_others(subparsers: Any, verb: str) -> None:
-    """Add the verbs of other packages, and load that of this name."""
+def _add_plugins(subparsers: Any, subcommand: str) -> None:
+    """Load the plugin that provides `subcommand`, and add placeholders for all other plugins."""
     from importlib.metadata import entry_points
 
     for entry_point in sorted(entry_points(group="coterie.verbs"), key=lambda entry: entry.name):
         name = entry_point.name
-        if verb == name:
+        if subcommand == name:
             entry_point.load()(subparsers)
         else:
-            subparsers.add_parser(name, help=OTHER_VERBS.get(name, f"see `coterie {name} --help`"))
+            subparsers.add_parser(name, help=PLUGIN_HELP.get(name, f"see `coterie {name} --help`"))

@@ -1,4 +1,7 @@
-"""The table of verbs. A module is loaded when one of its verbs is used, or for the list of all."""
+"""The table of subcommands.
+
+To keep startup fast, a module is imported only to run one of its subcommands or to list them all.
+"""
 
 from __future__ import annotations
 
@@ -7,43 +10,43 @@ from importlib import import_module
 from coterie.agent.http.operations import TYPES
 from coterie.cli.subcommands.common import Subparsers
 
-ELSEWHERE = ""
-"""In place of a module, for verbs that `parser.py` or another package adds."""
+NO_MODULE = ""
+"""Stands in for the module of subcommands that `parser.py` or a plugin adds."""
 
 GROUPS = {
-    "start here": {"demo": "demo", "agent": "agent"},
-    "the cluster": {"members": "members join tags force-leave", "cluster": "info wait leave"},
-    "data": {
+    "getting started": {"demo": "demo", "agent": "agent"},
+    "membership": {"members": "members join tags force-leave", "cluster": "info wait leave"},
+    "replicated data": {
         "data": f"{' '.join(TYPES)} names watch drop erase verify",
         "sharded": "sharded shards",
         "cluster": "digest",
         "backups": "backup restore",
     },
     "messages and events": {"messaging": "event query events monitor"},
-    "who does it, and how often": {
+    "coordination": {
         "leading": "lead",
         "coordination": "leader owner presence",
         "limits": "limit",
     },
-    "services": {"services": "services", "checks": "checks", "render": "render"},
-    "operating an agent": {
+    "service discovery": {"services": "services", "checks": "checks", "render": "render"},
+    "configuration and security": {
         "agent": "config",
         "tokens": "keygen token",
         "keys": "keys expel",
         "audit": "audit",
     },
-    "diagnosis": {"diagnosis": "doctor top debug", "members": "why reachability rtt"},
-    "simulation and benchmarks": {ELSEWHERE: "sim bench"},
-    "this command": {ELSEWHERE: "help version", "completion": "completion"},
+    "troubleshooting": {"diagnosis": "doctor top debug", "members": "why reachability rtt"},
+    "simulation and benchmarks": {NO_MODULE: "sim bench"},
+    "help and shell integration": {NO_MODULE: "help version", "completion": "completion"},
 }
-"""The verbs in the order of the help, under its headings: each beside the module in this folder
-whose `add` adds it.
+"""The sections of `coterie --help`, in order. Each section maps a module in this package to the
+space-separated subcommands that its `add` function registers.
 """
 
 
-def add(subparsers: Subparsers, verb: str) -> None:
-    """Add this verb, and others of its module; all verbs if it is unknown."""
-    places = [place for group in GROUPS.values() for place in group.items() if place[0]]
-    found = [module for module, verbs in places if verb in verbs.split()]
-    for module in dict.fromkeys(found or [module for module, _ in places]):
+def add(subparsers: Subparsers, subcommand: str) -> None:
+    """Register the module that defines `subcommand`, or all modules if `subcommand` is unknown."""
+    entries = [entry for group in GROUPS.values() for entry in group.items() if entry[0]]
+    matching = [module for module, names in entries if subcommand in names.split()]
+    for module in dict.fromkeys(matching or [module for module, _ in entries]):
         import_module(f"coterie.cli.subcommands.{module}").add(subparsers)

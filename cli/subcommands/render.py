@@ -1,8 +1,8 @@
-"""The verb `render`: configuration files of other programs, made of the services.
+"""The `render` subcommand: generates configuration files from the service catalog.
 
-Templates are Jinja's: people know them from Ansible, Salt and Flask, and it is one small package.
-What members say of their services is inserted as plain words, so that no tag or name can add a line
-to the configuration of a proxy.
+Templates use Jinja, which is a small dependency and is familiar from Ansible, Salt and Flask.
+Service data comes from other members, so inserted strings are sanitized: a tag or name cannot
+inject a line into the configuration of a proxy.
 """
 
 from __future__ import annotations
@@ -20,179 +20,208 @@ from pathlib import Path
 from typing import Any
 
 from coterie.agent.client import AgentUnreachableError, Client
-from coterie.cli.subcommands.atomic_write import check_place, holds, write
-from coterie.cli.subcommands.common import Subparsers, UsageError, add_verb, client, time_of
-from coterie.cli.subcommands.long_running import STREAM_TIMEOUT, Troubles
+from coterie.cli.subcommands.atomic_write import check_destination, has_content, write
+from coterie.cli.subcommands.common import (
+    Subparsers,
+    UsageError,
+    add_subcommand,
+    client,
+    parse_duration,
+)
+from coterie.cli.subcommands.long_running import STREAM_IDLE_TIMEOUT_SECONDS, Retrier
 from coterie.cli.subcommands.services import endpoint
 from coterie.node.commands.process_groups import end
 from coterie.node.errors import NodeError
 
-POLL_SECONDS = 1.0
-"""The least seconds between two looks at the services: a reload costs a proxy more than a moment
-with an old list."""
+MIN_RENDER_INTERVAL_SECONDS = 1.0
+"""Limits the reload rate, because frequent reloads cost a proxy more than a briefly stale list."""
 
-ONCE_SECONDS = 60.0
-"""Seconds that `--once` waits for an agent that knows the services."""
+ONCE_TIMEOUT_SECONDS = 60.0
+"""How long `--once` waits for the agent to become ready."""
 
-COMMAND_SECONDS = 30.0
-"""Seconds that the command has, unless `--command-timeout` says otherwise."""
+COMMAND_TIMEOUT_SECONDS = 30.0
+"""The default for `--command-timeout`."""
 
 KILL_AFTER_SECONDS = 2.0
-"""Seconds between SIGTERM and SIGKILL for a command whose time is up."""
+"""The grace period between SIGTERM and SIGKILL for a command that has timed out."""
 
-PAUSE_SECONDS_MAX = 60.0
-"""The longest pause before a command that has failed runs again; the first is a second."""
+MAX_BACKOFF_SECONDS = 60.0
+"""The maximum delay before retrying a failed command. The backoff starts at one second."""
 
-MARK = ".reload"
-"""Ends the name of the empty file that says that the command has not succeeded yet."""
+MARKER_SUFFIX = ".reload"
+"""The suffix of the empty marker file which records that a reload is pending."""
 
-NO_WORD = re.compile(r"[^\w.:/@%+,=\[\]-]", re.ASCII)
-"""What is special to some program, and becomes `_`."""
+UNSAFE_CHARACTERS = re.compile(r"[^\w.:/@%+,=\[\]-]", re.ASCII)
+"""Characters that may be special in a configuration file. They are replaced with `_`."""
 
 Render = Callable[[Client], bytes]
 
 
 def add(subparsers: Subparsers) -> None:
-    verb = add_verb(subparsers, "render", run_render)
-    verb.add_argument("template", metavar="TEMPLATE", help="a file with a Jinja template")
-    verb.add_argument("out", metavar="OUT", help="the file to write")
-    text = "run this when OUT has changed, without a shell: 'nginx -s reload'"
-    verb.add_argument("--exec", metavar="COMMAND", dest="command", help=text)
-    text = f"how long that may take (default: {COMMAND_SECONDS:g}s)"
-    verb.add_argument(
-        "--command-timeout", metavar="TIME", type=time_of, default=COMMAND_SECONDS, help=text
+    parser = add_subcommand(subparsers, "render", run_render)
+    parser.add_argument("template", metavar="TEMPLATE", help="the Jinja template file")
+    parser.add_argument("out", metavar="OUT", help="the file to write")
+    text = "command to run (without a shell) after OUT changes, such as 'nginx -s reload'"
+    parser.add_argument("--exec", metavar="COMMAND", dest="command", help=text)
+    text = f"timeout for the --exec command (default: {COMMAND_TIMEOUT_SECONDS:g}s)"
+    parser.add_argument(
+        "--command-timeout",
+        metavar="TIME",
+        type=parse_duration,
+        default=COMMAND_TIMEOUT_SECONDS,
+        help=text,
     )
-    text = f"write the file once, and end; exit code 1 after {ONCE_SECONDS:g} s without success"
-    verb.add_argument("--once", action="store_true", help=text)
+    text = f"render once and exit; gives up with exit code 1 after {ONCE_TIMEOUT_SECONDS:g} s"
+    parser.add_argument("--once", action="store_true", help=text)
 
 
 def run_render(args: argparse.Namespace) -> int:
-    """Write a file from a template whenever services change: for nginx, HAProxy, …."""
+    """Render a template to a file whenever services change (for nginx, HAProxy and the like)."""
     render, out = load(args.template), Path(args.out)
-    reload = Reload(args.command, args.command_timeout, out)
-    check_place(out)
+    reload = ReloadCommand(args.command, args.command_timeout, out)
+    check_destination(out)
     if args.once:
         write_once(args, render, out, reload)
         reload.run()
         return 0
-    troubles = Troubles(waits=True)
+    retrier = Retrier(wait_for_agent=True)
     while True:
-        with troubles.outlived():
-            follow(args, render, out, reload, troubles)
+        with retrier.attempt():
+            follow(args, render, out, reload, retrier)
 
 
 def follow(
-    args: argparse.Namespace, render: Render, out: Path, reload: Reload, troubles: Troubles
+    args: argparse.Namespace, render: Render, out: Path, reload: ReloadCommand, retrier: Retrier
 ) -> None:
-    """Keep the file up to date until something goes wrong."""
-    with client(args, STREAM_TIMEOUT) as watching, client(args) as agent:
-        agent.get("readyz")  # else one of an earlier release may not know the services of others
-        for _ in watching.stream("v1", "services", watch="true"):  # the first item comes at once
+    """Keep the file up to date until an error occurs."""
+    with client(args, STREAM_IDLE_TIMEOUT_SECONDS) as watcher, client(args) as agent:
+        # Wait for readiness, or an older agent might not know the other members' services yet.
+        agent.get("readyz")
+        # The stream sends its first item immediately, which triggers the initial render.
+        for _ in watcher.stream("v1", "services", watch="true"):
             update(out, render(agent), reload)
-            troubles.has_begun = True
+            retrier.has_succeeded = True
             reload.run()
-            troubles.over()
-            time.sleep(POLL_SECONDS)
+            retrier.record_success()
+            time.sleep(MIN_RENDER_INTERVAL_SECONDS)
         raise AgentUnreachableError(f"the agent at {agent.agent} has left")
 
 
-def write_once(args: argparse.Namespace, render: Render, out: Path, reload: Reload) -> None:
-    """Write the file as soon as the agent knows the services; `NodeError` when that takes long."""
-    troubles = Troubles(waits=True, seconds=ONCE_SECONDS)
+def write_once(args: argparse.Namespace, render: Render, out: Path, reload: ReloadCommand) -> None:
+    """Write the file as soon as the agent is ready. Raises `NodeError` on timeout."""
+    retrier = Retrier(wait_for_agent=True, timeout=ONCE_TIMEOUT_SECONDS)
     while True:
-        timeout = min(args.timeout, max(troubles.left, POLL_SECONDS))
-        with troubles.outlived(), client(args, timeout) as agent:
+        timeout = min(args.timeout, max(retrier.remaining_seconds, MIN_RENDER_INTERVAL_SECONDS))
+        with retrier.attempt(), client(args, timeout) as agent:
             agent.get("readyz")
             update(out, render(agent), reload)
             return
 
 
-def update(out: Path, content: bytes, reload: Reload) -> None:
-    """Give the file this content. The command is due before: this process may end in between."""
-    if not holds(out, content):
-        reload.ask()
+def update(out: Path, content: bytes, reload: ReloadCommand) -> None:
+    """Write `content` to `out` if it has changed, and schedule a reload."""
+    if not has_content(out, content):
+        # Schedule the reload first, so that it is not lost if this process dies after the write.
+        reload.schedule()
         write(out, content)
 
 
-class Reload:
-    """The command for a file that has changed. Until it succeeds, a mark beside the file keeps it
-    due, also for the next process.
+class ReloadCommand:
+    """The `--exec` command, which must run after every change to the output file.
+
+    A marker file next to the output records that a reload is pending until the command succeeds, so
+    a pending reload survives a restart. If the marker cannot be persisted, the command runs on
+    every start.
     """
 
-    def __init__(self, line: str | None, seconds: float, out: Path) -> None:
+    def __init__(self, line: str | None, timeout: float, out: Path) -> None:
         try:
-            self._words = shlex.split(line or "")
+            self._argv = shlex.split(line or "")
         except ValueError as error:
             raise UsageError(f"--exec: {error}") from None
-        if {"&&", "||"} & {*self._words}:  # as in the lines of consul-template, which has a shell
-            remedy = f"sh -c {shlex.quote(line or '')}"
+        # consul-template runs its commands in a shell, so copied commands may use these operators.
+        if {"&&", "||"} & {*self._argv}:
+            remedy = f"use sh -c {shlex.quote(line or '')}"
             raise UsageError("--exec: the command is run without a shell", remedy=remedy)
-        if self._words and shutil.which(self._words[0]) is None:
-            raise UsageError(f"--exec: there is no command {self._words[0]!r}")
-        self._seconds = seconds
-        self._trouble: NodeError | None = None
-        place = Path(os.path.realpath(out))
-        self._mark = place.with_name(f".{place.name}{MARK}")
-        # In a container, a mounted file outlives what is beside it.
-        self._has_mark = os.access(place.parent, os.W_OK) and not place.is_mount()
-        self._is_due = bool(self._words) and (self._mark.exists() or not self._has_mark)
-        self._pause = POLL_SECONDS
-        self._next = 0.0
+        if self._argv and shutil.which(self._argv[0]) is None:
+            raise UsageError(f"--exec: command not found: {self._argv[0]!r}")
+        self._timeout = timeout
+        self._error: NodeError | None = None
+        target = Path(os.path.realpath(out))
+        self._marker = target.with_name(f".{target.name}{MARKER_SUFFIX}")
+        # In a container, a bind-mounted file survives a restart, but a marker next to it would not.
+        self._uses_marker = os.access(target.parent, os.W_OK) and not target.is_mount()
+        self._is_pending = bool(self._argv) and (self._marker.exists() or not self._uses_marker)
+        self._backoff = MIN_RENDER_INTERVAL_SECONDS
+        self._retry_at = 0.0
 
-    def ask(self) -> None:
-        """The file is about to change."""
-        if self._words and self._has_mark:
-            self._mark.touch()
-        self._is_due, self._pause, self._next = bool(self._words), POLL_SECONDS, 0.0
+    def schedule(self) -> None:
+        """Mark a reload as pending, and reset the backoff."""
+        if self._argv and self._uses_marker:
+            self._marker.touch()
+        self._is_pending, self._backoff, self._retry_at = (
+            bool(self._argv),
+            MIN_RENDER_INTERVAL_SECONDS,
+            0.0,
+        )
 
     def run(self) -> None:
-        """Run the command if the file has changed since it last succeeded; `NodeError` when it
-        fails. It has ever longer pauses then.
-        """
-        if not self._is_due:
-            return
-        if self._trouble is None or time.monotonic() >= self._next:
-            self._trouble = self._failure()
-            self._next = time.monotonic() + self._pause
-            self._pause = min(2 * self._pause, PAUSE_SECONDS_MAX)
-        if self._trouble is not None:
-            raise self._trouble
-        self._is_due = False
-        if self._has_mark:
-            self._mark.unlink(missing_ok=True)
+        """Run the command if a reload is pending, retrying failures with exponential backoff.
 
-    def _failure(self) -> NodeError | None:
-        line = shlex.join(self._words)
+        Raises:
+            NodeError: The command failed, or it failed earlier and the backoff has not elapsed.
+        """
+        if not self._is_pending:
+            return
+        if self._error is None or time.monotonic() >= self._retry_at:
+            self._error = self._execute()
+            self._retry_at = time.monotonic() + self._backoff
+            self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
+        if self._error is not None:
+            raise self._error
+        self._is_pending = False
+        if self._uses_marker:
+            self._marker.unlink(missing_ok=True)
+
+    def _execute(self) -> NodeError | None:
+        """Run the command once, and return the error if it fails."""
+        line = shlex.join(self._argv)
         try:
-            process = subprocess.Popen(self._words, start_new_session=True)
+            process = subprocess.Popen(self._argv, start_new_session=True)
         except OSError as error:
-            return NodeError(f"`{line}` cannot be started", why=error.strerror or str(error))
+            return NodeError(f"cannot start `{line}`", why=error.strerror or str(error))
         try:
-            status = process.wait(self._seconds)
+            status = process.wait(self._timeout)
         except subprocess.TimeoutExpired:
-            return NodeError(f"`{line}` was ended after {self._seconds:g} s")
+            return NodeError(f"`{line}` timed out after {self._timeout:g} s")
         finally:
             if process.returncode is None:
                 end(process, KILL_AFTER_SECONDS)
-        return NodeError(f"`{line}` ended with status {status}") if status else None
+        return NodeError(f"`{line}` exited with status {status}") if status else None
 
 
 def load(path: str) -> Render:
-    """The function that renders a template; `NodeError` where it cannot be used."""
+    """Load the template at `path`, and return a function that renders it.
+
+    Raises:
+        NodeError: Jinja is not installed, or the template is missing or invalid.
+    """
     try:
         import jinja2
     except ModuleNotFoundError:
-        remedy = "pip install 'coterie[render]'"
+        remedy = "run `pip install 'coterie[render]'`"
         raise NodeError("templates need Jinja, which is not installed", remedy=remedy) from None
 
-    def word(value: object) -> object:  # what the template calls `safe` is of another type
-        return NO_WORD.sub("_", value) if type(value) is str else value
+    def sanitize(value: object) -> object:
+        # The `safe` filter returns a subclass of str, which the exact type check lets through.
+        return UNSAFE_CHARACTERS.sub("_", value) if type(value) is str else value
 
-    # Editors of Windows begin a file with a mark that no configuration may have.
+    # Windows editors may add a byte order mark, which must not end up in the output.
     loader = jinja2.FileSystemLoader([Path(path).parent, "/"], encoding="utf-8-sig")
-    environment = jinja2.Environment(  # noqa: S701  # it is not HTML, and `word` is stricter
+    # Autoescaping is off because the output is not HTML, and `sanitize` is stricter.
+    environment = jinja2.Environment(  # noqa: S701
         loader=loader,
-        finalize=word,
+        finalize=sanitize,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
@@ -200,36 +229,39 @@ def load(path: str) -> Render:
     )
 
     def render(agent: Client) -> bytes:
-        def found(name: str, tag: str | None, healthy: str) -> list[dict[str, Any]]:
+        def fetch_instances(name: str, tag: str | None, healthy: str) -> list[dict[str, Any]]:
             content = agent.get("v1", "services", name, tag=tag, healthy=healthy)
             instances = [{**each, "endpoint": endpoint(each)} for each in content["instances"]]
             return sorted(instances, key=lambda each: (each["member"], each["id"]))
 
         functions = {
-            "service": lambda name, tag=None: found(name, tag, "true"),
-            "instances": lambda name, tag=None: found(name, tag, "false"),
+            "service": lambda name, tag=None: fetch_instances(name, tag, "true"),
+            "instances": lambda name, tag=None: fetch_instances(name, tag, "false"),
             "services": lambda: agent.get("v1", "services")["services"],
         }
-        with usable():
+        with translate_errors():
             return template.render(functions).encode()
 
     @contextmanager
-    def usable() -> Iterator[None]:
+    def translate_errors() -> Iterator[None]:
         try:
             yield
-        except jinja2.TemplateNotFound as error:  # which is an OSError
+        except jinja2.TemplateNotFound as error:
+            # This is a subclass of OSError, so it must be handled before the next clause.
             name = path if error.name == Path(path).name else error.name
-            raise NodeError(f"there is no template {name!r}") from None
-        except (NodeError, OSError):  # of the agent; of a file
+            raise NodeError(f"template not found: {name!r}") from None
+        except (NodeError, OSError):
+            # Errors from the agent or the file system are not the template's fault.
             raise
         except UnicodeDecodeError:
-            what, remedy = f"the template {path!r} cannot be used", "saving it as UTF-8"
-            raise NodeError(what, why="it has another encoding", remedy=remedy) from None
-        except Exception as error:  # noqa: BLE001  # a template can do much with what members say
+            what, remedy = f"cannot read template {path!r}", "save it as UTF-8"
+            raise NodeError(what, why="invalid UTF-8", remedy=remedy) from None
+        except Exception as error:  # noqa: BLE001
+            # A template can raise almost any exception when it processes data from other members.
             line = f", line {error.lineno}" if isinstance(error, jinja2.TemplateSyntaxError) else ""
             why = str(error) if isinstance(error, jinja2.TemplateError) else repr(error)
-            raise NodeError(f"the template {path!r} cannot be used{line}", why=why) from None
+            raise NodeError(f"error in template {path!r}{line}", why=why) from None
 
-    with usable():
+    with translate_errors():
         template = environment.get_template(Path(path).name)
     return render

@@ -1,4 +1,4 @@
-"""The verb `services`."""
+"""The `services` subcommand: registers services and lists their instances."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import argparse
 import json
 from typing import Any
 
-from coterie.cli.output import json_text, printable
+from coterie.cli.output import format_json, printable
 from coterie.cli.subcommands.common import (
     Subparsers,
-    add_verb,
+    add_subcommand,
     client,
     pair,
     read,
@@ -17,77 +17,86 @@ from coterie.cli.subcommands.common import (
     show_table,
     write,
 )
-from coterie.cli.subcommands.long_running import items, tell
+from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
 from coterie.node.errors import NodeError
 
 STATUSES = ("passing", "warning", "critical")
 
-CHECKS = {
-    "http": ("URL", "it is healthy while this answers with 2xx"),
-    "tcp": ("HOST:PORT", "while this takes connections"),
-    "grpc": ("HOST:PORT[/SERVICE]", "while this says SERVING, by gRPC's health checking protocol"),
-    "ttl": ("TIME", "while `coterie services report` says so, at least once in this time"),
+CHECK_OPTIONS = {
+    "http": ("URL", "health check that passes while this URL returns a 2xx status"),
+    "tcp": ("HOST:PORT", "health check that passes while this address accepts connections"),
+    "grpc": ("HOST:PORT[/SERVICE]", "gRPC health check that passes while the status is SERVING"),
+    "ttl": ("TIME", "health check that must be refreshed with `report` within this time"),
 }
-"""The options for a check, each with what it takes and its help."""
+"""The metavar and help text of the option for each kind of health check."""
 
 
 def add(subparsers: Subparsers) -> None:
-    text = "what programs offer, where, and whether it is healthy"
-    verb = add_verb(subparsers, "services", run_list, text)
-    actions = verb.add_subparsers(metavar="ACTION")
-    text = "print all services, or the instances of one; exit code 1 when it has none"
-    action = add_verb(actions, "list", run_list, text)
+    text = "register and discover services, with health checks"
+    parser = add_subcommand(subparsers, "services", run_list, text)
+    actions = parser.add_subparsers(metavar="ACTION")
+    text = "list all services, or the instances of one service; exits with 1 if it has none"
+    action = add_subcommand(actions, "list", run_list, text)
     action.add_argument("name", nargs="?")
-    action.add_argument("--healthy", action="store_true", help="only instances that take requests")
-    action.add_argument("--tag", action="append", default=[], help="only instances with this tag")
+    action.add_argument("--healthy", action="store_true", help="list only healthy instances")
+    action.add_argument(
+        "--tag", action="append", default=[], help="list only instances with this tag"
+    )
     _add_register(actions)
-    _add_own(add_verb(actions, "deregister", run_deregister, writes=True))
-    action = add_verb(actions, "maintenance", run_maintenance, writes=True)
-    _add_own(action)
-    add_maintenance(action)
-    action = add_verb(actions, "report", run_report)
+    _add_instance_arguments(add_subcommand(actions, "deregister", run_deregister, writes=True))
+    action = add_subcommand(actions, "maintenance", run_maintenance, writes=True)
+    _add_instance_arguments(action)
+    add_maintenance_options(action)
+    action = add_subcommand(actions, "report", run_report)
     action.add_argument("name")
     action.add_argument("status", choices=STATUSES)
-    action.add_argument("output", nargs="?", default="", help="a line for people")
-    action.add_argument("--id", metavar="ID", help="of the instance, where it is not the name")
-    action.add_argument("--check", metavar="ID", help="where there are several")
-    add_verb(actions, "watch", run_watch, timeout=None).add_argument("name")
+    action.add_argument("output", nargs="?", default="", help="a human-readable status message")
+    action.add_argument("--id", metavar="ID", help="instance ID (default: the service name)")
+    action.add_argument(
+        "--check", metavar="ID", help="check ID, if the instance has several checks"
+    )
+    add_subcommand(actions, "watch", run_watch, timeout=None).add_argument("name")
 
 
 def _add_register(actions: Subparsers) -> None:
-    action = add_verb(actions, "register", run_register, writes=True)
-    _add_own(action)
-    action.add_argument("--port", type=int, default=0)
-    action.add_argument("--address", metavar="HOST", help="where it is not that of the agent")
-    action.add_argument("--tag", metavar="TAG", action="append", default=[])
-    action.add_argument("--meta", metavar="KEY=VALUE", type=pair, action="append", default=[])
-    action.add_argument("--weight", type=int, default=1, help="its part of the requests")
-    add_kinds(action)
+    action = add_subcommand(actions, "register", run_register, writes=True)
+    _add_instance_arguments(action)
+    action.add_argument("--port", type=int, default=0, help="port of the service")
+    action.add_argument(
+        "--address", metavar="HOST", help="address of the service (default: the agent's)"
+    )
+    action.add_argument("--tag", metavar="TAG", action="append", default=[], help="add a tag")
+    action.add_argument(
+        "--meta", metavar="KEY=VALUE", type=pair, action="append", default=[], help="add metadata"
+    )
+    action.add_argument(
+        "--weight", type=int, default=1, help="relative share of requests (default: 1)"
+    )
+    add_check_options(action)
 
 
-def add_kinds(action: argparse.ArgumentParser, *, required: bool = False) -> None:
-    """Add the options for a check."""
+def add_check_options(action: argparse.ArgumentParser, *, required: bool = False) -> None:
+    """Add the mutually exclusive options that define a health check, and `--interval`."""
     kinds = action.add_mutually_exclusive_group(required=required)
-    for kind, (what, text) in CHECKS.items():
-        kinds.add_argument(f"--{kind}", metavar=what, help=text)
-    action.add_argument("--interval", metavar="TIME", help="between two checks (default: 10s)")
+    for kind, (metavar, text) in CHECK_OPTIONS.items():
+        kinds.add_argument(f"--{kind}", metavar=metavar, help=text)
+    action.add_argument("--interval", metavar="TIME", help="time between checks (default: 10s)")
 
 
-def kind_of(args: argparse.Namespace) -> dict[str, str]:
-    """The check that these options ask for; empty without one."""
-    kinds = {kind: getattr(args, kind) for kind in CHECKS if getattr(args, kind) is not None}
+def check_from_options(args: argparse.Namespace) -> dict[str, str]:
+    """Return the health check that `args` defines, or an empty dict if there is none."""
+    kinds = {kind: getattr(args, kind) for kind in CHECK_OPTIONS if getattr(args, kind) is not None}
     return kinds | ({"interval": args.interval} if kinds and args.interval else {})
 
 
-def add_maintenance(action: argparse.ArgumentParser) -> None:
-    """Add the options that begin and end a maintenance."""
-    action.add_argument("--reason", metavar="TEXT", default="", help="why")
-    action.add_argument("--off", action="store_true", help="it takes requests again")
+def add_maintenance_options(action: argparse.ArgumentParser) -> None:
+    action.add_argument("--reason", metavar="TEXT", default="", help="reason for the maintenance")
+    action.add_argument("--off", action="store_true", help="turn maintenance mode off")
 
 
-def _add_own(action: argparse.ArgumentParser) -> None:
+def _add_instance_arguments(action: argparse.ArgumentParser) -> None:
     action.add_argument("name")
-    action.add_argument("--id", metavar="ID", help="of the instance (default: the name)")
+    action.add_argument("--id", metavar="ID", help="instance ID (default: the service name)")
 
 
 def run_list(args: argparse.Namespace) -> int:
@@ -107,41 +116,44 @@ def _list_instances(args: argparse.Namespace) -> int:
         query = {"healthy": "true" if args.healthy else None, "tag": args.tag}
         content = agent.request("GET", "v1", "services", args.name, query=query)
     if not content["instances"]:
-        raise NodeError(f"no member has such an instance of {args.name!r}")
-    return show_table(args, content, HEADER, map(row, content["instances"]))
+        raise NodeError(f"no matching instances of service {args.name!r}")
+    return show_table(args, content, INSTANCE_HEADER, map(instance_row, content["instances"]))
 
 
-HEADER = ("ID", "MEMBER", "ADDRESS", "STATUS", "TAGS", "OUTPUT")
+INSTANCE_HEADER = ("ID", "MEMBER", "ADDRESS", "STATUS", "TAGS", "OUTPUT")
 
 
-def row(instance: dict[str, Any]) -> tuple[str, ...]:
+def instance_row(instance: dict[str, Any]) -> tuple[str, ...]:
+    """Return the table row for `instance`. The last cell explains the instance's status."""
     checks = instance["checks"]
     if instance["status"] != "passing":
-        checks = checks + instance.get("machine_checks", [])  # an older agent has none
-    bad = [check for check in checks if check["status"] == instance["status"]]
-    bad.sort(key=lambda check: check["kind"] != "member")  # it has failed, and the others are old
-    why = instance["maintenance"]
+        # Older agents do not send host-level checks.
+        checks = checks + instance.get("machine_checks", [])
+    relevant = [check for check in checks if check["status"] == instance["status"]]
+    # Put the liveness check first: if the member has failed, the other results are stale.
+    relevant.sort(key=lambda check: check["kind"] != "member")
+    maintenance_reason = instance["maintenance"]
     return (
         instance["id"],
         instance["member"],
         endpoint(instance),
         instance["status"],
         ", ".join(instance["tags"]) or "-",
-        "maintenance " + why
-        if why is not None
-        else (bad[0]["output"] or bad[0]["notes"] if bad else "") or "-",
+        "maintenance " + maintenance_reason
+        if maintenance_reason is not None
+        else (relevant[0]["output"] or relevant[0]["notes"] if relevant else "") or "-",
     )
 
 
 def endpoint(instance: dict[str, Any]) -> str:
-    """``host:port``, with the brackets that IPv6 needs."""
+    """Return the `host:port` of `instance`, with brackets around an IPv6 address."""
     host = instance["address"]
     host = f"[{host}]" if ":" in host else host
     return f"{host}:{instance['port']}" if instance["port"] else host
 
 
 def run_register(args: argparse.Namespace) -> int:
-    """Offer a service at this agent; the same id replaces it."""
+    """Register a service on this agent; replaces an instance with the same ID."""
     body = {
         "port": args.port,
         "address": args.address,
@@ -149,18 +161,18 @@ def run_register(args: argparse.Namespace) -> int:
         "meta": dict(args.meta),
         "weight": args.weight,
     }
-    if check := kind_of(args):
+    if check := check_from_options(args):
         body["check"] = check
     return show(args, write(args, "PUT", *_path(args), body=json.dumps(body)), "")
 
 
 def run_deregister(args: argparse.Namespace) -> int:
-    """No longer offer a service that was registered at this agent."""
+    """Remove a service that was registered on this agent."""
     return show(args, write(args, "DELETE", *_path(args)), "")
 
 
 def run_maintenance(args: argparse.Namespace) -> int:
-    """Take a service of this agent out of what is healthy, until it is switched off again."""
+    """Put a service on this agent in maintenance mode; it is unhealthy until --off."""
     path = *_path(args), "maintenance"
     if args.off:
         return show(args, write(args, "DELETE", *path), "")
@@ -168,7 +180,7 @@ def run_maintenance(args: argparse.Namespace) -> int:
 
 
 def run_report(args: argparse.Namespace) -> int:
-    """Say how a service of this agent is, for its check of the kind ttl."""
+    """Report the status of a service's TTL check on this agent."""
     check = args.check or f"service:{args.id or args.name}"
     body = json.dumps({"status": args.status, "output": args.output})
     return show(args, write(args, "PUT", *_path(args), "checks", check, body=body), "")
@@ -179,12 +191,12 @@ def _path(args: argparse.Namespace) -> tuple[str, ...]:
 
 
 def run_watch(args: argparse.Namespace) -> int:
-    """Print the instances of a service, and again after each change, until Ctrl-C."""
+    """Print a service's instances on every change, until Ctrl-C."""
     path = "v1", "services", args.name
-    for event in items(args, lambda agent: agent.stream(*path, watch="true")):
+    for event in reconnecting_stream(args, lambda agent: agent.stream(*path, watch="true")):
         if args.output == "json":
-            tell(json_text(event))
+            print_line(format_json(event))
         else:
-            lines = [printable("  ".join(row(each))) for each in event["instances"]]
-            tell("\n".join([*(lines or ["no instance"]), ""]))
+            lines = [printable("  ".join(instance_row(each))) for each in event["instances"]]
+            print_line("\n".join([*(lines or ["no instances"]), ""]))
     return 0

@@ -1,63 +1,70 @@
-"""The verbs for sharded maps."""
+"""The `sharded` and `shards` subcommands."""
 
 from __future__ import annotations
 
 import argparse
 
-from coterie.cli.output import value_text
-from coterie.cli.subcommands.common import Subparsers, add_group, add_verb, read, show_table, write
-from coterie.cli.subcommands.data import add_raw, show_value, typed
+from coterie.cli.output import format_value
+from coterie.cli.subcommands.common import (
+    Subparsers,
+    add_group,
+    add_subcommand,
+    read,
+    show_table,
+    write,
+)
+from coterie.cli.subcommands.data import add_raw_option, parse_value, show_value
 
-PAGE = "1000"
+PAGE_SIZE = "1000"
 
 
 def add(subparsers: Subparsers) -> None:
-    text = "maps of which a few members hold each entry"
+    text = "maps that store each entry on only a few members"
     actions = add_group(subparsers, "sharded", text)
     for action, run in (("get", run_get), ("put", run_put), ("delete", run_delete)):
-        verb = add_verb(actions, action, run)
-        verb.add_argument("name")
-        verb.add_argument("key")
+        parser = add_subcommand(actions, action, run)
+        parser.add_argument("name")
+        parser.add_argument("key")
         if action == "get":
-            add_raw(verb)
+            add_raw_option(parser)
         if action == "put":
-            verb.add_argument("value", type=typed, help="a text, or JSON")
-            verb.add_argument("--ttl", metavar="TIME", help="how long it lasts, like 30s or 2h")
-    add_verb(actions, "list", run_list).add_argument("name")
-    add_verb(subparsers, "shards", run_shards)
+            parser.add_argument("value", type=parse_value, help="a string or a JSON value")
+            parser.add_argument("--ttl", metavar="TIME", help="time to live, such as 30s or 2h")
+    add_subcommand(actions, "list", run_list).add_argument("name")
+    add_subcommand(subparsers, "shards", run_shards)
 
 
 def run_get(args: argparse.Namespace) -> int:
-    """Print the value of a key as JSON; exit code 1 when there is none."""
+    """Print the value of a key as JSON; exits with 1 if the key is absent."""
     return show_value(args, read(args, "v1", "sharded", args.name, args.key))
 
 
 def run_put(args: argparse.Namespace) -> int:
-    """Set an entry; return when enough members have it."""
+    """Set a key, and wait until enough replicas have stored it."""
     write(args, "PUT", "v1", "sharded", args.name, args.key, body=args.value)
     return 0
 
 
 def run_delete(args: argparse.Namespace) -> int:
-    """Delete an entry; 0 also when it was absent."""
+    """Delete a key if it is present."""
     write(args, "DELETE", "v1", "sharded", args.name, args.key)
     return 0
 
 
 def run_list(args: argparse.Namespace) -> int:
-    """Print all entries, in no order."""
-    found, after = dict[str, object](), None
+    """List all entries, in no particular order."""
+    entries, after = dict[str, object](), None
     while True:
-        content = read(args, "v1", "sharded", args.name, after=after, limit=PAGE)
-        found |= content["value"]
+        content = read(args, "v1", "sharded", args.name, after=after, limit=PAGE_SIZE)
+        entries |= content["value"]
         after = content["next"]
         if after is None:
             break
-    rows = [(key, value_text(value)) for key, value in found.items()]
-    return show_table(args, {"value": found}, ("KEY", "VALUE"), rows)
+    rows = [(key, format_value(value)) for key, value in entries.items()]
+    return show_table(args, {"value": entries}, ("KEY", "VALUE"), rows)
 
 
 def run_shards(args: argparse.Namespace) -> int:
-    """Print how the entries of all sharded maps are spread."""
+    """Show how sharded maps are distributed across members."""
     content = read(args, "v1", "shards")
     return show_table(args, content, ("", ""), [(key, str(n)) for key, n in content.items()])

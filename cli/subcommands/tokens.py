@@ -1,4 +1,4 @@
-"""The verbs that make secrets: one for members, and tokens for clients. No agent has to run."""
+"""The `keygen` and `token` subcommands, which generate credentials and do not need an agent."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from coterie.cli.subcommands.common import Subparsers, UsageError, add_group, ad
 
 
 def add(subparsers: Subparsers) -> None:
-    text = "print a new secret for a cluster"
+    text = "generate a new cluster secret"
     subparsers.add_parser("keygen", help=text, description=text).set_defaults(run=run_keygen)
-    actions = add_group(subparsers, "token", "make tokens for clients of an agent")
-    text = "print a line for the agent's file, and on stderr the token itself, which is shown once"
-    make = actions.add_parser("new", help=text, description=text)
-    text = "read (default); write: also change data; admin: also change the cluster"
-    make.add_argument("--scope", choices=SCOPES, default=SCOPES[0], help=text)
-    text = "only for names that begin so, like shop/"
-    make.add_argument("--prefix", metavar="TEXT", default="", help=text)
-    make.add_argument("--name", default="", help="what messages call it")
-    add_output(make, "json: an object with both")
-    make.set_defaults(run=run_new)
+    actions = add_group(subparsers, "token", "generate API tokens for an agent's clients")
+    text = "generate a token; prints a line for the agent's token file, and the token on stderr"
+    parser = actions.add_parser("new", help=text, description=text)
+    text = "read (default), write (can also change data) or admin (can also change the cluster)"
+    parser.add_argument("--scope", choices=SCOPES, default=SCOPES[0], help=text)
+    text = "restrict the token to names with this prefix, such as shop/"
+    parser.add_argument("--prefix", metavar="TEXT", default="", help=text)
+    parser.add_argument("--name", default="", help="name that identifies the token in messages")
+    add_output(parser, "with json, print the token and its line as one object")
+    parser.set_defaults(run=run_new)
 
 
 def run_keygen(_: argparse.Namespace) -> int:
-    """Print 32 random bytes as text."""
+    """Print a new secret: 32 random bytes, encoded as base64."""
     from coterie.node.key_derivation import new_secret
 
     print(new_secret())
@@ -42,5 +42,7 @@ def run_new(args: argparse.Namespace) -> int:
         print_json({"token": secret, "line": token.line()})
         return 0
     print(token.line())
-    print(f"the token {token.name}, which is shown only now:\n{secret}", file=sys.stderr)
+    print(
+        f"save the token {token.name} now; it will not be shown again:\n{secret}", file=sys.stderr
+    )
     return 0

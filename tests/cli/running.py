@@ -1,4 +1,4 @@
-"""Runs the command in this process, and checks how it ends."""
+"""Helpers that run the CLI in the test process and check its output and exit code."""
 
 import pytest
 
@@ -8,15 +8,15 @@ Output = pytest.CaptureFixture[str]
 
 
 def run(*arguments: str) -> int:
-    """The exit code, also where argparse ends the process itself."""
+    """Run the CLI and return its exit code, even if argparse raises `SystemExit`."""
     try:
         return main(arguments)
-    except SystemExit as end:
-        return end.code if isinstance(end.code, int) else -1
+    except SystemExit as error:
+        return error.code if isinstance(error.code, int) else -1
 
 
 def printed(capsys: Output, *arguments: str) -> str:
-    """What a command that has to succeed prints."""
+    """Run the CLI, assert that it succeeds with nothing on stderr, and return its stdout."""
     capsys.readouterr()
     code = run(*arguments)
     out, err = capsys.readouterr()
@@ -25,7 +25,7 @@ def printed(capsys: Output, *arguments: str) -> str:
 
 
 def failing(capsys: Output, code: int, *arguments: str) -> str:
-    """The one line on stderr of a command that has to fail."""
+    """Run the CLI, assert that it exits with `code` and one error line, and return that line."""
     capsys.readouterr()
     assert run(*arguments) == code
     out, err = capsys.readouterr()

@@ -1,4 +1,4 @@
-"""The verbs backup and restore, and their routes, with a real agent."""
+"""The `backup` and `restore` subcommands and their HTTP routes, against a real agent."""
 
 from __future__ import annotations
 
@@ -21,92 +21,93 @@ from tests.node.waiting import until
 COTERIE = [sys.executable, "-m", "coterie.cli.command"]
 
 
-def test_a_backup_brings_back_what_was_deleted_if_that_is_asked_for(agent, capsys, tmp_path):
+def test_restore_recovers_deleted_entries_only_with_undelete(agent, capsys, tmp_path):
     path = str(tmp_path / "backup")
     printed(capsys, "set", "add", "saved", "x")
     assert printed(capsys, "backup", path) == ""
     printed(capsys, "set", "remove", "saved", "x")
     assert printed(capsys, "restore", path) == ""
     assert printed(capsys, "set", "get", "saved").strip() == ""
-    assert printed(capsys, "restore", path, "--undelete") == (
-        "1 deleted entries were written again\n"
-    )
+    assert printed(capsys, "restore", path, "--undelete") == ("1 deleted entries were restored\n")
     assert printed(capsys, "set", "get", "saved") == "x\n"
     size = (tmp_path / "backup").stat().st_size
     assert json.loads(printed(capsys, "backup", path, "-o", "json")) == {"bytes": size}
 
 
-def test_a_backup_goes_through_a_pipe(agent, tmp_path):
+def test_backup_and_restore_work_through_pipes(agent, tmp_path):
     saved = subprocess.run([*COTERIE, "backup", "-"], capture_output=True, check=True).stdout
     assert saved.startswith(b"coterie backup ")
-    back = subprocess.run([*COTERIE, "restore", "-"], input=saved, capture_output=True, check=False)
-    assert (back.returncode, back.stdout, back.stderr) == (0, b"", b"")
+    restored = subprocess.run(
+        [*COTERIE, "restore", "-"], input=saved, capture_output=True, check=False
+    )
+    assert (restored.returncode, restored.stdout, restored.stderr) == (0, b"", b"")
 
 
-@pytest.mark.parametrize("verb", ["backup", "debug"])
-def test_half_of_what_is_needed_as_a_whole_is_an_error(agent, verb):
+@pytest.mark.parametrize("subcommand", ["backup", "debug"])
+def test_closing_stdout_early_is_an_error(agent, subcommand):
     with subprocess.Popen(
-        [*COTERIE, verb, "-"], stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        [*COTERIE, subcommand, "-"], stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as process:
         process.stdout.close()
-        assert b"is not whole: its reader has ended too early" in process.stderr.read()
+        assert b"is incomplete: stdout was closed early" in process.stderr.read()
         assert process.wait(20) == 1
 
 
-def test_what_cannot_be_saved_or_merged_is_one_line(agent, capsys, tmp_path):
+def test_backup_and_restore_errors_are_one_line(agent, capsys, tmp_path):
     wrong = tmp_path / "wrong"
     wrong.write_text("some text")
     assert "this is no backup" in failing(capsys, 1, "restore", str(wrong))
     for words in ["restore", tmp_path / "absent"], ["backup", tmp_path / "absent" / "file"]:
         done = subprocess.run([*COTERIE, *words], capture_output=True, text=True, check=False)
-        why = f"the system refuses {words[1]} (No such file or directory)"
-        assert (done.returncode, done.stdout, done.stderr) == (1, "", f"coterie: {why}\n")
+        message = f"operating system error on {words[1]} (No such file or directory)"
+        assert (done.returncode, done.stdout, done.stderr) == (1, "", f"coterie: {message}\n")
     assert "is no file" in failing(capsys, 1, "backup", str(tmp_path))
-    nobody = ["--agent", "127.0.0.1:1"]
-    assert "cannot reach" in failing(capsys, 3, "backup", str(tmp_path / "new"), *nobody)
-    assert "cannot reach" in failing(capsys, 3, "restore", str(wrong), *nobody)
+    unreachable = ["--agent", "127.0.0.1:1"]
+    assert "cannot reach" in failing(capsys, 3, "backup", str(tmp_path / "new"), *unreachable)
+    assert "cannot reach" in failing(capsys, 3, "restore", str(wrong), *unreachable)
     assert [path.name for path in tmp_path.iterdir()] == ["wrong"]
 
 
-def test_a_backup_may_be_larger_than_other_bodies(agent, capsys, tmp_path):
+def test_restore_is_exempt_from_request_body_limit(agent, capsys, tmp_path):
     path = tmp_path / "backup"
-    texts = {str(number): "x" * 100_000 for number in range(45)}
+    values = {str(number): "x" * 100_000 for number in range(45)}
     for part in range(3):
-        some = {key: text for key, text in texts.items() if int(key) % 3 == part}
-        assert ask(agent, "PUT", "/v1/maps/large", json.dumps(some))[0] == 200
+        batch = {key: text for key, text in values.items() if int(key) % 3 == part}
+        assert ask(agent, "PUT", "/v1/maps/large", json.dumps(batch))[0] == 200
     printed(capsys, "backup", str(path))
     assert path.stat().st_size > BODY_BYTES_MAX
     assert ask(agent, "DELETE", "/v1/maps/large/1")[0] == 200
     assert "1 deleted" in printed(capsys, "restore", "--undelete", str(path))
-    assert ask(agent, "GET", "/v1/maps/large")[2] == {"value": texts}
+    assert ask(agent, "GET", "/v1/maps/large")[2] == {"value": values}
 
 
-def test_the_routes_refuse_what_they_cannot_use(agent):
+def test_restore_route_rejects_invalid_requests(agent):
     assert ask(agent, "POST", "/v1/restore", b"text")[0] == 422
     assert ask(agent, "POST", "/v1/restore?undelete=1", b"text")[0] == 400
     assert ask(agent, "POST", "/v1/restore", b"x" * 999, {"Origin": "http://x.test"})[0] == 403
     assert ask(agent, "GET", "/v1/restore")[0] == 405
 
 
-def test_a_client_that_goes_away_changes_nothing(agent):
+def test_aborted_restore_upload_changes_nothing(agent):
     before = ask(agent, "GET", "/v1/digest")[2]
-    line = http.client.HTTPConnection(agent.http.removeprefix("http://"), timeout=10)
-    line.putrequest("POST", "/v1/restore")
-    line.putheader("Content-Length", "1000")
-    line.endheaders(b"coterie backup 1\n")
-    line.close()
+    connection = http.client.HTTPConnection(agent.http.removeprefix("http://"), timeout=10)
+    connection.putrequest("POST", "/v1/restore")
+    connection.putheader("Content-Length", "1000")
+    connection.endheaders(b"coterie backup 1\n")
+    connection.close()
     assert ask(agent, "GET", "/v1/digest")[2] == before
 
 
-def test_a_backup_that_breaks_off_is_an_error():
+def test_interrupted_backup_download_raises():
     cluster = Cluster(["solo"])
     try:
         (solo,) = cluster.agents
         solo.start(join=[])
         until(solo.is_ready)
-        for part in range(5):  # more than the buffers of two sockets hold
-            texts = {f"{part} {number}": "x" * 100_000 for number in range(35)}
-            assert ask(solo, "PUT", "/v1/maps/large", json.dumps(texts))[0] == 200
+        # Store more data than the socket buffers on both sides can hold.
+        for part in range(5):
+            values = {f"{part} {number}": "x" * 100_000 for number in range(35)}
+            assert ask(solo, "PUT", "/v1/maps/large", json.dumps(values))[0] == 200
         blocks = Client(solo.http, timeout=20).download("v1", "backup")
         next(blocks)
         os.kill(solo.pid, signal.SIGKILL)

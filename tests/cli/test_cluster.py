@@ -1,4 +1,4 @@
-"""The verbs members, info, digest and wait."""
+"""The `members`, `info`, `digest`, `wait` and `leave` subcommands."""
 
 import json
 import threading
@@ -11,11 +11,11 @@ import pytest
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.subcommands import cluster
-from coterie.cli.subcommands.cluster import condition
+from coterie.cli.subcommands.cluster import parse_condition
 from tests.cli.running import Output, failing, printed
 
 
-def test_members_info_and_digest(agent: Agent, capsys: Output) -> None:
+def test_members_info_and_digest_describe_the_agent(agent: Agent, capsys: Output) -> None:
     header, row = printed(capsys, "members").splitlines()
     assert header.split()[:3] == ["NAME", "ADDRESS", "STATE"]
     assert row.split()[:3] == ["solo", agent.gossip, "alive"]
@@ -27,9 +27,18 @@ def test_members_info_and_digest(agent: Agent, capsys: Output) -> None:
     assert json.loads(printed(capsys, "digest", "-o", "json")) == {"digest": status["digest"]}
 
 
-def test_wait(agent: Agent, capsys: Output, monkeypatch: pytest.MonkeyPatch) -> None:
-    for holds in "members=1", "members=1+", "members=0+", "converged", "ready", "state:solo=alive":
-        assert printed(capsys, "wait", "--for", holds) == ""
+def test_wait_succeeds_only_when_condition_holds(
+    agent: Agent, capsys: Output, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for condition in (
+        "members=1",
+        "members=1+",
+        "members=0+",
+        "converged",
+        "ready",
+        "state:solo=alive",
+    ):
+        assert printed(capsys, "wait", "--for", condition) == ""
     line = failing(capsys, 1, "wait", "--for", "members=2", "--timeout", "50ms")
     assert "members=2 did not hold" in line
     failing(capsys, 1, "wait", "--for", "members=0", "--timeout", "50ms")
@@ -42,22 +51,22 @@ def test_wait(agent: Agent, capsys: Output, monkeypatch: pytest.MonkeyPatch) -> 
     failing(capsys, 1, "wait", "--for", "state:other=failed", "--timeout", "0s")
 
 
-def test_a_condition_keeps_its_spelling_for_the_message() -> None:
-    assert condition("members=3")[0] == "members=3"
-    assert condition("state:web=1=failed")[0] == "state:web=1=failed"
+def test_parsed_condition_keeps_original_text() -> None:
+    assert parse_condition("members=3")[0] == "members=3"
+    assert parse_condition("state:web=1=failed")[0] == "state:web=1=failed"
 
 
-class Slow(BaseHTTPRequestHandler):
-    """An agent that takes half a second to leave, for which its `handover` leaves time."""
+class SlowAgent(BaseHTTPRequestHandler):
+    """A fake agent that takes half a second to leave, well within its `handover` time."""
 
     def do_GET(self) -> None:
-        self.tell(b'{"handover": 5.0}')
+        self.respond(b'{"handover": 5.0}')
 
     def do_POST(self) -> None:
         time.sleep(0.5)
-        self.tell(b'{"name": "slow"}')
+        self.respond(b'{"name": "slow"}')
 
-    def tell(self, body: bytes) -> None:
+    def respond(self, body: bytes) -> None:
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -67,11 +76,11 @@ class Slow(BaseHTTPRequestHandler):
         pass
 
 
-def test_leave_waits_as_long_as_the_handover_may_take(
+def test_leave_extends_default_timeout_by_handover_time(
     capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster, "LEAVE_TIMEOUT", 0.2)
-    with HTTPServer(("127.0.0.1", 0), Slow) as server:
+    monkeypatch.setattr(cluster, "LEAVE_TIMEOUT_SECONDS", 0.2)
+    with HTTPServer(("127.0.0.1", 0), SlowAgent) as server:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
         try:
@@ -83,5 +92,5 @@ def test_leave_waits_as_long_as_the_handover_may_take(
             thread.join()
 
 
-def test_info_shows_the_quorum(agent: Agent, capsys: Output) -> None:
-    assert "1 of 1 are there\n" in printed(capsys, "info")
+def test_info_shows_quorum(agent: Agent, capsys: Output) -> None:
+    assert "1 of 1 present\n" in printed(capsys, "info")

@@ -1,4 +1,4 @@
-"""What bash, zsh and fish offer at Tab, in a real terminal."""
+"""Tab completion, including real bash, zsh and fish sessions in a pseudo-terminal."""
 
 import os
 import pty
@@ -19,23 +19,25 @@ SHELLS = {
     ),
     "fish": (["fish", "--no-config", "-i"], "coterie completion fish | source"),
 }
-"""How each is started without settings, and what completes `coterie` in it."""
+"""For each shell, the command that starts it without configuration files, and the command that
+enables completion.
+"""
 
 
 class Terminal:
-    """A shell in a terminal."""
+    """An interactive shell running in a pseudo-terminal."""
 
     def __init__(self, shell: str, home: str) -> None:
-        words, setup = SHELLS[shell]
+        argv, setup = SHELLS[shell]
         environment = {"HOME": home, "TERM": "xterm", "PS1": "$ ", "XDG_CONFIG_HOME": home}
         pid, self._descriptor = pty.fork()
         if pid == 0:
-            os.execvpe(words[0], words, os.environ | environment)
+            os.execvpe(argv[0], argv, os.environ | environment)
         self._pid = pid
         self.type(f"{setup}; printf 'set%s\\n' -up\r", "set-up")
 
     def type(self, keys: str, expected: str) -> str:
-        """Type this, and wait until the terminal shows what is expected."""
+        """Send `keys`, and wait until the terminal shows `expected`."""
         os.write(self._descriptor, keys.encode())
         shown, deadline = b"", time.monotonic() + 30
         while expected.encode() not in shown:
@@ -45,12 +47,13 @@ class Terminal:
         return shown.decode()
 
     def close(self) -> None:
-        os.close(self._descriptor)  # as when its window is closed
+        # Closing the terminal sends SIGHUP to the shell.
+        os.close(self._descriptor)
         os.waitpid(self._pid, 0)
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_a_shell_completes_verbs_and_what_the_agent_knows(shell, agent, tmp_path, capsys):
+def test_shell_completes_subcommands_and_names_from_agent(shell, agent, tmp_path, capsys):
     need(shell)
     printed(capsys, "map", "put", "shop/it's:1 $a", "color", "red")
     terminal = Terminal(shell, str(tmp_path))
@@ -83,17 +86,18 @@ def test_a_shell_completes_verbs_and_what_the_agent_knows(shell, agent, tmp_path
         ("coterie 'an open quote \\", []),
     ],
 )
-def test_a_place_gets_what_may_stand_there(line, offered, agent, capsys):
+def test_candidates_depend_on_cursor_position(line, offered, agent, capsys):
     assert printed(capsys, "completion", "bash", "--", " =:", line).split() == offered
 
 
-def test_topics_of_messages_are_completed(agent, capsys):
+def test_event_and_query_topics_are_completed(agent, capsys):
     def offered(line):
         return printed(capsys, "completion", "bash", "--", " =:", line).split()
 
     assert offered("coterie event ") == offered("coterie query ") == []
     printed(capsys, "event", "deploy")
-    assert run("query", "load", "--timeout", "100ms") == 1  # nobody answers it
+    # The query has no handler, so the command exits with 1.
+    assert run("query", "load", "--timeout", "100ms") == 1
     capsys.readouterr()
     assert offered("coterie event ") == ["deploy"]
     assert offered("coterie query lo") == ["load"]
@@ -101,6 +105,6 @@ def test_topics_of_messages_are_completed(agent, capsys):
 
 
 @pytest.mark.parametrize("line", ["coterie backup ", "coterie lead nightly -- ", "coterie --ca "])
-def test_a_shell_is_told_to_offer_files(line, capsys):
-    assert run("completion", "bash", "--", " =:", line) == completion.FILES
+def test_file_arguments_fall_back_to_shell_completion(line, capsys):
+    assert run("completion", "bash", "--", " =:", line) == completion.EXIT_COMPLETE_FILES
     assert capsys.readouterr() == ("", "")

@@ -1,4 +1,4 @@
-"""The verbs presence, owner and leader."""
+"""The `presence`, `owner` and `leader` subcommands."""
 
 import json
 import signal
@@ -9,7 +9,7 @@ from coterie.cli.subcommands.messaging import words
 from tests.cli.running import failing, printed, run
 
 
-def test_entries_that_are_added_for_a_time(agent, capsys):
+def test_presence_entries_with_ttl_are_added_listed_and_removed(agent, capsys):
     add = "presence", "add", "lobby", "ann", '{"from": "phone"}', "--ttl", "1m"
     assert printed(capsys, *add) == printed(capsys, *add) == ""
     assert printed(capsys, *add[:4], "--ttl", "1m", "--id", "2") == ""
@@ -26,7 +26,7 @@ def test_entries_that_are_added_for_a_time(agent, capsys):
     assert "ttl" in failing(capsys, 2, "presence", "add", "lobby", "ann", "--ttl", "soon")
 
 
-def test_an_entry_lasts_as_long_as_its_command(agent, capsys):
+def test_presence_entry_without_ttl_is_removed_when_command_exits(agent, capsys):
     coterie = [sys.executable, "-u", "-m", "coterie", "presence"]
     with subprocess.Popen([*coterie, "watch", "hall"], stdout=subprocess.PIPE, text=True) as watch:
         adding = [*coterie, "add", "hall", "ann\n", "-o", "json"]
@@ -40,19 +40,19 @@ def test_an_entry_lasts_as_long_as_its_command(agent, capsys):
     assert words({"kind": "arrived", "topic": "t", "entry": 1}) == "arrived 1"
 
 
-def test_the_owner_of_a_key(agent, capsys):
+def test_owner_prints_owning_member(agent, capsys):
     assert printed(capsys, "owner", "device 17") == "solo\n"
     assert printed(capsys, "owner", "device 17", "-n", "3", "--zones", "zone") == "solo\n"
     assert printed(capsys, "owner", "device 17", "--mine") == ""
     assert json.loads(printed(capsys, "owner", "k", "-o", "json"))["owners"][0]["name"] == "solo"
-    nobody = failing(capsys, 1, "owner", "k", "--where", "role=web", "--where", "zone~eu*")
-    assert "no member may own 'k'" in nobody
+    error = failing(capsys, 1, "owner", "k", "--where", "role=web", "--where", "zone~eu*")
+    assert "no member may own 'k'" in error
     assert run("owner", "k", "--mine", "--weights", "absent") == 1
     assert "TAG=TEXT" in failing(capsys, 2, "owner", "k", "--where", "role")
     assert "from 1" in failing(capsys, 2, "owner", "k", "-n", "0")
 
 
-def test_the_leader(agent, capsys):
+def test_leader_prints_current_leader(agent, capsys):
     assert "no member leads 'job'" in failing(capsys, 1, "leader", "job")
     query = {"ttl": "1m", "timeout": "20s"}
     term = agent.client.request("PUT", "v1", "leaders", "job", "me", query=query)["term"]

@@ -1,4 +1,4 @@
-"""The verbs counter, set and map."""
+"""The subcommands for counters, sets, maps and the other data types."""
 
 import json
 
@@ -6,11 +6,11 @@ import pytest
 
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.subcommands.data import typed
+from coterie.cli.subcommands.data import parse_value
 from tests.cli.running import Output, failing, printed
 
 
-def test_counters(agent: Agent, capsys: Output) -> None:
+def test_counter_increments_and_decrements(agent: Agent, capsys: Output) -> None:
     assert printed(capsys, "counter", "get", "visits") == "0\n"
     assert printed(capsys, "counter", "increment", "visits", "5") == "5\n"
     assert printed(capsys, "counter", "increment", "visits") == "6\n"
@@ -18,7 +18,7 @@ def test_counters(agent: Agent, capsys: Output) -> None:
     assert json.loads(printed(capsys, "counter", "get", "visits", "-o", "json")) == {"value": -2}
 
 
-def test_sets(agent: Agent, capsys: Output) -> None:
+def test_set_adds_and_removes_elements(agent: Agent, capsys: Output) -> None:
     assert printed(capsys, "set", "get", "online") == ""
     assert printed(capsys, "set", "add", "online", "alice") == ""
     assert printed(capsys, "set", "add", "online", "a/b c") == ""
@@ -28,7 +28,7 @@ def test_sets(agent: Agent, capsys: Output) -> None:
     assert "'bob' is not in the set" in failing(capsys, 1, "set", "remove", "online", "bob")
 
 
-def test_every_mutator_of_counters_and_sets_is_a_verb(agent: Agent, capsys: Output) -> None:
+def test_reset_discard_and_clear_actions_work(agent: Agent, capsys: Output) -> None:
     assert printed(capsys, "counter", "increment", "to reset", "5") == "5\n"
     assert printed(capsys, "counter", "reset", "to reset") == "0\n"
     printed(capsys, "set", "add", "to clear", "a")
@@ -40,24 +40,24 @@ def test_every_mutator_of_counters_and_sets_is_a_verb(agent: Agent, capsys: Outp
     assert printed(capsys, "set", "get", "to clear").strip() == ""
 
 
-def test_changes_of_a_set_bring_its_elements_only_if_they_are_printed(
+def test_set_mutations_fetch_elements_only_for_json_output(
     agent: Agent, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answers: list[int] = []
+    response_sizes: list[int] = []
     content = Client._content
 
-    def noted(client: Client, status: int, text: bytes) -> dict[str, object]:
-        answers.append(len(text))
+    def record_size(client: Client, status: int, text: bytes) -> dict[str, object]:
+        response_sizes.append(len(text))
         return content(client, status, text)
 
-    monkeypatch.setattr(Client, "_content", noted)
+    monkeypatch.setattr(Client, "_content", record_size)
     for words in ("add", "x"), ("remove", "x"), ("add", "y"), ("discard", "y"), ("clear",):
         printed(capsys, "set", words[0], "large", *words[1:])
-    assert answers == [0] * 5
+    assert response_sizes == [0] * 5
     assert json.loads(printed(capsys, "set", "add", "large", "z", "-o", "json"))["value"] == ["z"]
 
 
-def test_maps(agent: Agent, capsys: Output) -> None:
+def test_map_puts_gets_and_deletes_keys(agent: Agent, capsys: Output) -> None:
     assert printed(capsys, "map", "put", "config", "theme", '"dark"') == ""
     assert printed(capsys, "map", "put", "config", "sizes", "[1, -2.5]") == ""
     assert printed(capsys, "map", "get", "config", "theme") == '"dark"\n'
@@ -70,7 +70,7 @@ def test_maps(agent: Agent, capsys: Output) -> None:
     failing(capsys, 1, "map", "delete", "config", "theme")
 
 
-def test_a_map_is_updated_and_cleared(agent: Agent, capsys: Output) -> None:
+def test_map_updates_several_keys_and_clears(agent: Agent, capsys: Output) -> None:
     assert printed(capsys, "map", "update", "many", '{"a": 1, "b": [2]}') == ""
     assert json.loads(printed(capsys, "map", "get", "many", "-o", "json"))["value"] == {
         "a": 1,
@@ -81,7 +81,7 @@ def test_a_map_is_updated_and_cleared(agent: Agent, capsys: Output) -> None:
     assert printed(capsys, "map", "get", "many") == "KEY  VALUE\n"
 
 
-def test_what_is_there_can_be_asked_and_deleted(agent: Agent, capsys: Output) -> None:
+def test_has_delete_and_reset_reflect_absent_values(agent: Agent, capsys: Output) -> None:
     printed(capsys, "set", "add", "there", "a/b", "c")
     assert printed(capsys, "set", "has", "there", "a/b") == ""
     failing(capsys, 1, "set", "has", "there", "a")
@@ -105,22 +105,22 @@ def test_what_is_there_can_be_asked_and_deleted(agent: Agent, capsys: Output) ->
         *((" 3\n", 3), ('"3"', "3"), (' {"a": [1.10]}', {"a": [1.1]}), ("[]", [])),
     ],
 )
-def test_a_word_is_a_text_unless_json_writes_it_in_the_same_way(word: str, value: object) -> None:
-    found = json.loads(typed(word))
-    assert (found, type(found)) == (value, type(value))
+def test_value_is_string_unless_it_round_trips_as_json(word: str, value: object) -> None:
+    parsed = json.loads(parse_value(word))
+    assert (parsed, type(parsed)) == (value, type(value))
 
 
-def test_a_text_that_is_typed_is_kept(agent: Agent, capsys: Output) -> None:
+def test_version_number_is_stored_as_string(agent: Agent, capsys: Output) -> None:
     printed(capsys, "map", "put", "typed texts", "version", "1.10")
     assert printed(capsys, "map", "get", "typed texts", "version") == '"1.10"\n'
 
 
 @pytest.mark.parametrize("word", ["[draft] notes", '"dark', "{a: 1}", "[" * 100_000])
-def test_what_begins_like_json_has_to_be_json(capsys: Output, word: str) -> None:
-    assert "is not JSON" in failing(capsys, 2, "map", "put", "config", "theme", word)
+def test_malformed_json_value_is_rejected(capsys: Output, word: str) -> None:
+    assert "is not valid JSON" in failing(capsys, 2, "map", "put", "config", "theme", word)
 
 
-def test_what_cannot_be_carried_is_bad_usage(agent: Agent, capsys: Output) -> None:
+def test_unsupported_values_exit_with_2(agent: Agent, capsys: Output) -> None:
     failing(capsys, 2, "map", "put", "config", "big", str(2**64))
     failing(capsys, 2, "map", "put", "config", "big", "[1e400]")
     failing(capsys, 2, "map", "put", "config", "big", '"\\ud800"')
@@ -129,19 +129,19 @@ def test_what_cannot_be_carried_is_bad_usage(agent: Agent, capsys: Output) -> No
     assert printed(capsys, "counter", "get", "huge") == "0\n"
 
 
-def test_a_name_of_another_type_is_1(agent: Agent, capsys: Output) -> None:
+def test_type_mismatch_exits_with_1(agent: Agent, capsys: Output) -> None:
     printed(capsys, "set", "add", "typed", "x")
     failing(capsys, 1, "counter", "get", "typed")
 
 
-def test_acks_that_are_not_reached_are_1(diskless: Agent, capsys: Output) -> None:
+def test_ack_timeout_exits_with_1_but_keeps_write(diskless: Agent, capsys: Output) -> None:
     printed(capsys, "counter", "increment", "acked", "--acks", "1")
     line = failing(capsys, 1, "counter", "increment", "acked", "--acks", "2", "--timeout", "50ms")
     assert "1 of 2" in line
     assert printed(capsys, "counter", "get", "acked") == "2\n"
 
 
-def test_every_type_has_its_verb(agent, capsys: Output) -> None:
+def test_every_data_type_has_a_subcommand(agent, capsys: Output) -> None:
     assert printed(capsys, "gcounter", "increment", "cli-g", "3") == "3\n"
     assert printed(capsys, "bounded", "increment", "cli-b", "3") == "3\n"
     assert printed(capsys, "bounded", "decrement", "cli-b") == "2\n"
@@ -149,9 +149,9 @@ def test_every_type_has_its_verb(agent, capsys: Output) -> None:
     assert printed(capsys, "bounded", "transfer", "cli-b", "1", "solo") == ""
     assert printed(capsys, "flag", "enable", "cli-f") == ""
     assert printed(capsys, "flag", "get", "cli-f") == "true\n"
-    for verb, shown in ("register", '"tea"\n'), ("mvregister", '["tea"]\n'):
-        assert printed(capsys, verb, "set", f"cli-{verb}", "tea") == ""
-        assert printed(capsys, verb, "get", f"cli-{verb}") == shown
+    for subcommand, shown in ("register", '"tea"\n'), ("mvregister", '["tea"]\n'):
+        assert printed(capsys, subcommand, "set", f"cli-{subcommand}", "tea") == ""
+        assert printed(capsys, subcommand, "get", f"cli-{subcommand}") == shown
     names = printed(capsys, "names", "cli-")
     assert [line.split()[1] for line in names.splitlines()[1:]] == [
         "bounded", "flag", "gcounter", "mvregister", "register",
@@ -160,7 +160,7 @@ def test_every_type_has_its_verb(agent, capsys: Output) -> None:
     failing(capsys, 1, "flag", "delete", "cli-f")
 
 
-def test_a_map_of_values_is_changed_by_its_keys(agent, capsys: Output) -> None:
+def test_ormap_updates_nested_values_by_key_path(agent, capsys: Output) -> None:
     for action, key, value in (
         ("increment", "milk", "2"),
         ("increment", "milk", "-1"),
@@ -177,7 +177,7 @@ def test_a_map_of_values_is_changed_by_its_keys(agent, capsys: Output) -> None:
     assert printed(capsys, "ormap", "get", "cart") == "{}\n"
 
 
-def test_a_text_is_printed_as_it_is_on_request(agent: Agent, capsys: Output) -> None:
+def test_raw_option_prints_strings_unquoted(agent: Agent, capsys: Output) -> None:
     for put, get in (
         ("map put raw version", "map get raw version"),
         ("register set raw-version", "register get raw-version"),

@@ -1,4 +1,4 @@
-"""The demo: that it ends well, and that it can fail."""
+"""The demo: a successful run, error reporting, and cleanup of its agents."""
 
 import fcntl
 import os
@@ -15,69 +15,69 @@ from typing import Any
 
 import pytest
 
-from coterie.cli.demo import scenario as story
-from coterie.cli.demo.cluster import LEAVE_SECONDS_MAX, Cluster, DemoError
+from coterie.cli.demo import scenario
+from coterie.cli.demo.cluster import SHUTDOWN_TIMEOUT_SECONDS, Cluster, DemoError
 from coterie.cli.demo.workload import Expected, compare, installed_packages, readme_words, words
 from tests.node.waiting import until
 
 
 @pytest.mark.slow
-def test_the_main_job_ends_with_0_and_shows_its_figures() -> None:
+def test_demo_succeeds_and_prints_statistics() -> None:
     command = [sys.executable, "-P", "-m", "coterie", "demo"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
-    assert (ended.returncode, ended.stderr) == (0, "")
-    for shown in "n1 failed", "healed", "everything is as it has to be", "bytes received":
-        assert shown in ended.stdout
+    result = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
+    for shown in "n1 failed", "healed", "every agent has the expected data", "bytes received":
+        assert shown in result.stdout
 
 
 @pytest.mark.slow
-def test_a_demo_that_takes_too_long_fails_and_leaves_nothing_running(
+def test_demo_times_out_and_stops_its_agents(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clusters: list[Cluster] = []
 
-    class Watched(Cluster):
+    class RecordingCluster(Cluster):
         def close(self, *, keep_logs: bool) -> None:
             clusters.append(self)
             super().close(keep_logs=False)
 
-    monkeypatch.setattr(story, "Cluster", Watched)
-    monkeypatch.setattr(story, "SECONDS_MAX", 0.0)
-    with pytest.raises(DemoError, match="demo failed: not reached within"):
-        story.run(keep=False)
+    monkeypatch.setattr(scenario, "Cluster", RecordingCluster)
+    monkeypatch.setattr(scenario, "DEMO_TIMEOUT_SECONDS", 0.0)
+    with pytest.raises(DemoError, match="demo failed: timed out after"):
+        scenario.run(keep=False)
     (cluster,) = clusters
     assert all(agent.pid is None for agent in cluster.agents)
     assert not cluster.directory.exists()
 
 
 @pytest.mark.long
-def test_an_agent_that_dies_by_itself_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Doomed(Cluster):
+def test_demo_error_names_crashed_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+    class ClusterWithoutLogs(Cluster):
         def close(self, *, keep_logs: bool) -> None:
             super().close(keep_logs=False)
 
-    def load(self: story.Story) -> None:
+    def load(self: scenario.Scenario) -> None:
         pid = self.agents[2].pid
         assert pid is not None
         os.kill(pid, signal.SIGABRT)
-        self.until("it is dead", lambda: self.agents[2].exit_code() is not None)
+        self.wait_until("n3 has exited", lambda: self.agents[2].exit_code() is not None)
         self.agents[2].client.get("v1", "status")
 
-    monkeypatch.setattr(story, "Cluster", Doomed)
-    monkeypatch.setattr(story.Story, "load", load)
-    with pytest.raises(DemoError, match=r"demo failed: cannot reach .* \(n3 ended with -6\)"):
-        story.run(keep=False)
+    monkeypatch.setattr(scenario, "Cluster", ClusterWithoutLogs)
+    monkeypatch.setattr(scenario.Scenario, "load", load)
+    with pytest.raises(DemoError, match=r"demo failed: cannot reach .* \(n3 exited with -6\)"):
+        scenario.run(keep=False)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
+    "signum", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
 )
 @pytest.mark.long
-def test_an_interrupted_demo_leaves_nothing_behind(tmp_path: Path, number: int) -> None:
+def test_interrupted_demo_cleans_up(tmp_path: Path, signum: int) -> None:
     command = [sys.executable, "-P", "-m", "coterie", "demo"]
     environment = os.environ | {"TMPDIR": str(tmp_path)}
-    # Whoever runs the tests in the background has SIGINT ignored, and a child inherits that.
+    # SIGINT is ignored when the tests run in the background, and the child would inherit that.
     with subprocess.Popen(
         command,
         stdout=subprocess.PIPE,
@@ -89,16 +89,16 @@ def test_an_interrupted_demo_leaves_nothing_behind(tmp_path: Path, number: int) 
         for line in demo.stdout:
             if "writing" in line:
                 break
-        assert agents_of(tmp_path)
-        demo.send_signal(number)
+        assert agent_pids(tmp_path)
+        demo.send_signal(signum)
         demo.stdout.read()
     assert demo.returncode == 130
-    assert agents_of(tmp_path) == []
+    assert agent_pids(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.long
-def test_a_demo_that_is_killed_leaves_no_agents_behind(tmp_path: Path) -> None:
+def test_agents_leave_when_demo_is_killed(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-P", "-m", "coterie", "demo"],
         stdout=subprocess.PIPE,
@@ -109,73 +109,75 @@ def test_a_demo_that_is_killed_leaves_no_agents_behind(tmp_path: Path) -> None:
         for line in demo.stdout:
             if "writing" in line:
                 break
-        assert len(agents_of(tmp_path)) == 5
+        assert len(agent_pids(tmp_path)) == 5
         demo.kill()
-    until(lambda: not agents_of(tmp_path))
+    until(lambda: not agent_pids(tmp_path))
     for log in tmp_path.glob("*/*.log"):
         assert log.read_text().endswith(" left\n")
 
 
 @pytest.mark.long
-def test_a_demo_whose_terminal_is_closed_leaves_nothing_behind(tmp_path: Path) -> None:
-    window, inside = pty.openpty()
+def test_demo_cleans_up_when_terminal_closes(tmp_path: Path) -> None:
+    controller, terminal = pty.openpty()
     demo = subprocess.Popen(
         [sys.executable, "-P", "-m", "coterie", "demo"],
-        stdin=inside,
-        stdout=inside,
-        stderr=inside,
+        stdin=terminal,
+        stdout=terminal,
+        stderr=terminal,
         env=os.environ | {"TMPDIR": str(tmp_path)},
         start_new_session=True,
         preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),  # noqa: PLW1509
     )
-    os.close(inside)
+    os.close(terminal)
     shown = b""
     while b"writing" not in shown:
-        shown += os.read(window, 65536)
-    os.close(window)
+        shown += os.read(controller, 65536)
+    os.close(controller)
     demo.wait(30)
-    assert agents_of(tmp_path) == []
+    assert agent_pids(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.slow
-def test_a_second_signal_ends_a_demo_that_waits_for_its_agents(tmp_path: Path) -> None:
+def test_second_signal_kills_agents_without_waiting(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-P", "-m", "coterie", "demo"],
         stdout=subprocess.PIPE,
         text=True,
         env=os.environ | {"TMPDIR": str(tmp_path)},
     ) as demo:
-        until(lambda: len(agents_of(tmp_path)) == 5)
-        for pid in agents_of(tmp_path):  # so that they do not leave
+        until(lambda: len(agent_pids(tmp_path)) == 5)
+        # Pause the agents, so that they cannot leave gracefully.
+        for pid in agent_pids(tmp_path):
             os.kill(pid, signal.SIGSTOP)
         demo.terminate()
 
-        def again() -> bool:
+        def terminate_again() -> bool:
             demo.terminate()
             return demo.poll() is not None
 
-        began = time.monotonic()
-        until(again)
-        assert time.monotonic() - began < LEAVE_SECONDS_MAX
+        start_time = time.monotonic()
+        until(terminate_again)
+        assert time.monotonic() - start_time < SHUTDOWN_TIMEOUT_SECONDS
     assert demo.returncode == 128 + signal.SIGTERM
-    assert agents_of(tmp_path) == []
+    assert agent_pids(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
 
 
-def agents_of(directory: Path) -> list[int]:
-    """The running processes whose command line names this directory."""
-    found = []
+def agent_pids(directory: Path) -> list[int]:
+    """Return the IDs of the processes whose command line mentions `directory`."""
+    pids = []
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended meanwhile
+        # The process may exit during the scan.
+        with suppress(OSError):
             command = (process / "cmdline").read_bytes().decode(errors="replace")
             if str(directory) in command:
-                found.append(int(process.name))
-    return found
+                pids.append(int(process.name))
+    return pids
 
 
 @pytest.mark.parametrize(
-    ("found", "wanted"),
+    ("actual", "expected"),
     [
         ({"a": 1}, {"a": 2}),
         ({"a": 1}, {}),
@@ -184,22 +186,22 @@ def agents_of(directory: Path) -> list[int]:
         (3, 4),
     ],
 )
-def test_a_difference_is_named(found: Any, wanted: Any) -> None:
-    with pytest.raises(DemoError, match=r"^n2 has another thing \(.* instead of .*\)$"):
-        compare("n2", "thing", found, wanted)
-    compare("n2", "thing", wanted, wanted)
+def test_compare_reports_difference(actual: Any, expected: Any) -> None:
+    with pytest.raises(DemoError, match=r"^thing differs on n2 \(expected .*, got .*\)$"):
+        compare("n2", "thing", actual, expected)
+    compare("n2", "thing", expected, expected)
 
 
-def test_increments_of_one_counter_add_up() -> None:
+def test_expected_counters_sum_increments() -> None:
     expected = Expected(increments=[("a", 1), ("b", 5), ("a", -3)])
     assert expected.counters() == {"a": -2, "b": 5}
 
 
-def test_words_are_taken_in_lower_case() -> None:
+def test_words_are_lowercased() -> None:
     assert words("Don't panic: `make demo`, 2 times") == ["don't", "panic", "make", "demo", "times"]
 
 
-def test_there_is_real_data_on_any_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workload_has_data_with_and_without_dpkg(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "coterie" in readme_words()
     assert installed_packages()
     monkeypatch.setattr("shutil.which", lambda name: None)

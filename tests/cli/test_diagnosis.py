@@ -1,4 +1,4 @@
-"""The verbs doctor, top and debug, with an agent and without one."""
+"""The `doctor`, `top` and `debug` subcommands, with and without a running agent."""
 
 import http.server
 import io
@@ -21,44 +21,41 @@ from coterie.agent.client import AgentProblemError
 from coterie.agent.diagnosis import findings
 from coterie.agent.diagnosis.findings import Finding
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.diagnosis import offline_checks as silence
-from coterie.cli.diagnosis import top
+from coterie.cli.diagnosis import offline_checks, top
 from coterie.cli.subcommands import diagnosis
 from tests.cli.running import Output, failing, printed, run
 from tests.node.waiting import until
 
-PARTS = "doctor members why reachability names settings log versions status".split()
-TEXTS = ["tasks.txt", "threads.txt", "metrics.txt"]
+JSON_PARTS = "doctor members why reachability names settings log versions status".split()
+TEXT_FILES = ["tasks.txt", "threads.txt", "metrics.txt"]
 
 
-def said(capsys: Output, *arguments: str) -> tuple[int, list[str]]:
-    """The exit code of a verb, and its lines."""
+def run_lines(capsys: Output, *arguments: str) -> tuple[int, list[str]]:
+    """Run the CLI, and return its exit code and the lines of its stdout."""
     capsys.readouterr()
     code = run(*arguments)
     return code, capsys.readouterr().out.splitlines()
 
 
-def test_the_doctor_asks_the_agent(agent: Agent, capsys: Output) -> None:
-    code, (line,) = said(capsys, "doctor", "-o", "json")
+def test_doctor_reports_findings_of_running_agent(agent: Agent, capsys: Output) -> None:
+    code, (line,) = run_lines(capsys, "doctor", "-o", "json")
     content = json.loads(line)
     assert code == bool(content["findings"])
     assert content["measured"]["disk_sync"] > 0
     assert content["measured"]["files"] > 0
     assert content["measured"]["common_ports"] == []
     assert content["agent"] == agent.http
-    code, (first, *lines) = said(capsys, "doctor")
-    assert first == f"agent: {agent.http} answers"
-    assert lines == ["nothing is wrong"] if code == 0 else all(": " in line for line in lines)
+    code, (first, *lines) = run_lines(capsys, "doctor")
+    assert first == f"agent: {agent.http} is responding"
+    assert lines == ["no problems found"] if code == 0 else all(": " in line for line in lines)
 
 
-def test_the_doctor_names_the_ports_that_firewalls_have_to_let_in(
-    capsys: Output, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_doctor_lists_well_known_ports(capsys: Output, monkeypatch: pytest.MonkeyPatch) -> None:
     content = {"agent": "here", "findings": [], "measured": {"common_ports": [7847, 27493]}}
-    monkeypatch.setattr(diagnosis, "_examined", lambda _: content)
-    code, lines = said(capsys, "doctor")
+    monkeypatch.setattr(diagnosis, "_diagnose", lambda _: content)
+    code, lines = run_lines(capsys, "doctor")
     assert code == 0
-    assert "ports: other machines join at UDP 7847 and 27493" in lines
+    assert "ports: other hosts join through UDP 7847 and 27493" in lines
 
 
 def free_port() -> int:
@@ -66,10 +63,11 @@ def free_port() -> int:
         return int(taken.getsockname()[1])
 
 
-def test_without_an_agent_the_doctor_looks_at_this_machine(
+def test_offline_doctor_checks_settings_data_dir_and_port(
     tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(silence, "agents", lambda: iter(()))  # those of other tests
+    # Hide the agents that other tests have started.
+    monkeypatch.setattr(offline_checks, "agents", lambda: iter(()))
     file = tmp_path / "agent.toml"
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
@@ -79,61 +77,64 @@ def test_without_an_agent_the_doctor_looks_at_this_machine(
             f'bind = "127.0.0.1:{port}"\ndata_dir = "{tmp_path}/data"\n'
             '[on_query]\nload = "/nowhere/load"\n'
         )
-        words = ("doctor", "--agent", f"127.0.0.1:{free_port()}", "--config", str(file))
-        code, lines = said(capsys, *words)
+        arguments = ("doctor", "--agent", f"127.0.0.1:{free_port()}", "--config", str(file))
+        code, lines = run_lines(capsys, *arguments)
     assert code == 1
-    first, command, directory, taker = lines
+    first, command, directory, port_owner = lines
     assert first.startswith("agent: cannot reach http://127.0.0.1:")
     assert command.startswith("settings: on_query: the command '/nowhere/load' for 'load' is not")
     assert directory.startswith(f"data_dir: {tmp_path}/data is not a directory")
-    assert f"process {os.getpid()} (" in taker
-    assert f"has UDP port {port}" in taker
+    assert f"process {os.getpid()} (" in port_owner
+    assert f"is using the configured UDP port {port}" in port_owner
     file.write_text('nam = "x"')
-    code, lines = said(capsys, *words)
+    code, lines = run_lines(capsys, *arguments)
     assert code == 1
     assert lines[1:] == [f"settings: nam: no such setting in '{file}'; try: name"]
     file.write_text("# later")
-    assert said(capsys, *words)[1][1] == f"settings: {file} has no settings"
+    assert run_lines(capsys, *arguments)[1][1] == f"settings: {file} has no settings"
 
 
-def test_the_settings_say_where_the_agent_is(
+def test_doctor_takes_agent_address_from_config_file(
     running: Agent, tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COTERIE_AGENT", f"127.0.0.1:{free_port()}")
     file = tmp_path / "agent.toml"
     file.write_text(f'http = "{running.http.removeprefix("http://")}"')
-    assert json.loads(said(capsys, "doctor", "--config", str(file), "-o", "json")[1][0])["measured"]
+    assert json.loads(run_lines(capsys, "doctor", "--config", str(file), "-o", "json")[1][0])[
+        "measured"
+    ]
     file.write_text(f'http = "unix:{tmp_path}/no.sock"')
-    code, lines = said(capsys, "doctor", "--config", str(file))
+    code, lines = run_lines(capsys, "doctor", "--config", str(file))
     assert code == 1
-    assert lines[1].startswith(f"agent: there is no {tmp_path}/no.sock")
+    assert lines[1].startswith(f"agent: {tmp_path}/no.sock does not exist")
     monkeypatch.setenv("COTERIE_AGENT", running.http)
-    code, again = said(capsys, "doctor", "--config", str(file))
-    assert (code, again[:2]) == (1, lines[:2])  # after that come the agents of other tests
+    code, second_lines = run_lines(capsys, "doctor", "--config", str(file))
+    # Later lines may list the agents of other tests.
+    assert (code, second_lines[:2]) == (1, lines[:2])
     file.write_text('nam = "x"')
-    code, lines = said(capsys, "doctor", "--config", str(file))
+    code, lines = run_lines(capsys, "doctor", "--config", str(file))
     assert (code, lines) == (1, [f"settings: nam: no such setting in '{file}'; try: name"])
 
 
-def test_without_an_agent_the_doctor_looks_at_its_disk(
+def test_offline_doctor_reports_low_disk_space(
     tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(silence, "agents", lambda: iter(()))
+    monkeypatch.setattr(offline_checks, "agents", lambda: iter(()))
     monkeypatch.setattr(findings, "FREE_BYTES_MIN", 2**80)
     file = tmp_path / "agent.toml"
     file.write_text(f'bind = "127.0.0.1:0"\ndata_dir = "{tmp_path}/data"\n')
-    words = ("doctor", "--agent", f"127.0.0.1:{free_port()}", "--config", str(file))
-    code, (_, line) = said(capsys, *words)
+    arguments = ("doctor", "--agent", f"127.0.0.1:{free_port()}", "--config", str(file))
+    code, (_, line) = run_lines(capsys, *arguments)
     assert code == 1
     assert re.fullmatch(rf"disk: {tmp_path} has \d+ MiB left; try: make room", line)
 
 
-def test_the_doctor_names_the_program_that_has_the_port(capsys: Output) -> None:
+def test_doctor_names_process_using_agent_port(capsys: Output) -> None:
     server = http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler)
     thread = threading.Thread(target=server.serve_forever)
     thread.start()
     try:
-        code, lines = said(capsys, "doctor", "--agent", f"127.0.0.1:{server.server_port}")
+        code, lines = run_lines(capsys, "doctor", "--agent", f"127.0.0.1:{server.server_port}")
     finally:
         server.shutdown()
         thread.join()
@@ -141,26 +142,26 @@ def test_the_doctor_names_the_program_that_has_the_port(capsys: Output) -> None:
     assert code == 1
     assert "is no coterie agent" in lines[0]
     assert f"process {os.getpid()} (" in lines[1]
-    assert lines[1].endswith("and is not an agent; try: another --http and --agent")
+    assert lines[1].endswith("but is not an agent; try: change --http and --agent")
 
 
-def test_of_another_machine_nothing_is_asked() -> None:
-    (finding,) = silence.examine("http://192.0.2.7:7848", None)
-    assert finding.what == "192.0.2.7 is another machine"
+def test_offline_checks_skip_remote_host() -> None:
+    (finding,) = offline_checks.examine("http://192.0.2.7:7848", None)
+    assert finding.what == "192.0.2.7 is a remote host"
 
 
-def test_an_agent_that_is_stopped_is_named(agent: Agent, capsys: Output) -> None:
+def test_doctor_reports_stopped_agent(agent: Agent, capsys: Output) -> None:
     assert agent.pid is not None
     os.kill(agent.pid, signal.SIGSTOP)
     try:
-        code, lines = said(capsys, "doctor", "--timeout", "100ms")
+        code, lines = run_lines(capsys, "doctor", "--timeout", "100ms")
     finally:
         os.kill(agent.pid, signal.SIGCONT)
     assert code == 1
-    assert lines[1].endswith(f"is stopped; try: kill -CONT {agent.pid}")
+    assert lines[1].endswith(f"is stopped; try: run `kill -CONT {agent.pid}`")
 
 
-def test_an_archive_for_a_maintainer_has_neither_secrets_nor_data(
+def test_debug_bundle_contains_no_secrets_or_data(
     agent: Agent, tmp_path: Path, capsys: Output
 ) -> None:
     agent.client.request("PUT", "v1", "maps", "my-name", "my-key", body='"my-value"')
@@ -174,7 +175,7 @@ def test_an_archive_for_a_maintainer_has_neither_secrets_nor_data(
         }
     with zipfile.ZipFile(io.BytesIO((tmp_path / "a.zip").read_bytes())) as packed:
         assert {Path(name).name for name in packed.namelist()} == files.keys()
-    assert files.keys() == {*(f"{part}.json" for part in PARTS), *TEXTS}
+    assert files.keys() == {*(f"{part}.json" for part in JSON_PARTS), *TEXT_FILES}
     secret = (agent.directory / "secret").read_bytes().strip()
     for name, text in files.items():
         assert text, name
@@ -188,16 +189,16 @@ def test_an_archive_for_a_maintainer_has_neither_secrets_nor_data(
     assert b"\ncoterie_ready 1\n" in files["metrics.txt"]
 
 
-def test_an_archive_has_no_findings_with_what_users_wrote(
+def test_debug_bundle_redacts_user_data_in_findings(
     tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = [
+    unredacted = [
         Finding("command.failed", "3 s ago: the command `my-command` for the query 'my-topic' …"),
         Finding("disk", "/data has 3 MiB left"),
         Finding("other", "1 min ago: my-value is odd"),
         Finding("settings", "on_event: the command 'my-command' for 'my-topic' is not there"),
     ]
-    monkeypatch.setattr(diagnosis, "_examined", lambda _: diagnosis._told(told))
+    monkeypatch.setattr(diagnosis, "_diagnose", lambda _: diagnosis._offline_report(unredacted))
     assert run("debug", str(tmp_path / "a.zip"), "--agent", f"127.0.0.1:{free_port()}") == 3
     capsys.readouterr()
     with zipfile.ZipFile(tmp_path / "a.zip") as packed:
@@ -208,16 +209,16 @@ def test_an_archive_has_no_findings_with_what_users_wrote(
     ]
 
 
-def test_without_an_agent_there_is_an_archive_all_the_same(tmp_path: Path, capsys: Output) -> None:
+def test_debug_bundle_is_written_without_agent(tmp_path: Path, capsys: Output) -> None:
     path = tmp_path / "a.tgz"
     assert run("debug", str(path), "--agent", f"127.0.0.1:{free_port()}") == 3
-    assert f"{path} has what this machine tells" in capsys.readouterr().err
+    assert f"{path} has only local diagnostics" in capsys.readouterr().err
     with tarfile.open(path) as archive:
         assert len(archive.getnames()) == 2
     assert "is no file that could be replaced" in failing(capsys, 1, "debug", str(tmp_path))
 
 
-def test_top_in_a_pipe_prints_once(agent: Agent, capsys: Output) -> None:
+def test_top_prints_one_sample_when_piped(agent: Agent, capsys: Output) -> None:
     head, row = printed(capsys, "top").splitlines()
     assert head.split()[:5] == ["NAME", "STATE", "RTT", "CPU", "MEMORY"]
     assert row.split()[:2] == ["solo", "alive"]
@@ -226,34 +227,37 @@ def test_top_in_a_pipe_prints_once(agent: Agent, capsys: Output) -> None:
 
 
 @pytest.mark.parametrize("how", ["q", "\x1b[Aq", pytest.param("signal", marks=pytest.mark.long)])
-def test_top_on_a_terminal_goes_on_until_it_is_ended(agent: Agent, how: str) -> None:
-    ours, its = pty.openpty()
+def test_top_on_terminal_runs_until_quit(agent: Agent, how: str) -> None:
+    controller, terminal = pty.openpty()
     command = [sys.executable, "-P", "-m", "coterie", "top", "--agent", agent.http]
     environment = os.environ | {"TERM": "xterm", "COLUMNS": "120", "LINES": "30"}
     shown = b""
 
-    def frames() -> bool:
+    def has_drawn_member() -> bool:
         nonlocal shown
-        shown += os.read(ours, 65536)
+        shown += os.read(controller, 65536)
         return b"solo" in shown
 
     try:
-        with subprocess.Popen(command, stdin=its, stdout=its, stderr=its, env=environment) as top:
-            until(frames)
+        with subprocess.Popen(
+            command, stdin=terminal, stdout=terminal, stderr=terminal, env=environment
+        ) as top:
+            until(has_drawn_member)
             if how == "signal":
                 top.send_signal(signal.SIGINT)
-            else:  # also after an arrow, which is three bytes
-                os.write(ours, how.encode())
+            else:
+                # `q` must also work after an arrow key, which sends three bytes.
+                os.write(controller, how.encode())
             assert top.wait(20) == 0
         assert b"1 alive" in shown
     finally:
-        os.close(ours)
-        os.close(its)
+        os.close(controller)
+        os.close(terminal)
 
 
-def test_top_goes_on_while_an_agent_cannot_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Leaving:
-        """An agent that leaves, until its user has seen enough."""
+def test_top_keeps_running_while_agent_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    class LeavingAgentClient:
+        """A fake client that gets a 503 response and is then interrupted by Ctrl-C."""
 
         errors = iter(
             [AgentProblemError(503, {"detail": "the node is leaving"}), KeyboardInterrupt()]
@@ -262,5 +266,5 @@ def test_top_goes_on_while_an_agent_cannot_answer(monkeypatch: pytest.MonkeyPatc
         def get(self, *_: str) -> None:
             raise next(self.errors)
 
-    monkeypatch.setattr(top, "POLL_SECONDS", 0)
-    assert top.show(Leaving(), []) == 0  # type: ignore[arg-type]
+    monkeypatch.setattr(top, "POLL_INTERVAL_SECONDS", 0)
+    assert top.show(LeavingAgentClient(), []) == 0  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What the command prints for people, and JSON in any locale."""
+"""Formatting of help text and tables, and JSON output in different locales."""
 
 import json
 import os
@@ -10,50 +10,43 @@ from pathlib import Path
 import pytest
 
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.diagnosis import offline_checks as silence
-from coterie.cli.output import BRIEF_MAX
-from coterie.cli.subcommands.parser import Parser, parser
+from coterie.cli.diagnosis import offline_checks
+from coterie.cli.output import MAX_HELP_SUMMARY_CHARS
+from coterie.cli.subcommands.argparse_internals import subcommand_help_entries
+from coterie.cli.subcommands.parser import build_parser
 from tests.cli.running import Output, printed, run
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "cp1252", "utf-8"])
-def test_json_is_printed_in_any_locale(agent: Agent, encoding: str) -> None:
+def test_json_output_is_valid_in_any_locale(agent: Agent, encoding: str) -> None:
     value = {"wo": "Café 中 👩‍🚀"}
     agent.client.request("PUT", "v1", "maps", "words", "ä", body=json.dumps(value))
     environment = os.environ | {"PYTHONIOENCODING": encoding, "PYTHONUTF8": "0"}
 
-    def said(*words: str) -> str:
+    def map_get(*words: str) -> str:
         command = [sys.executable, "-P", "-m", "coterie", "map", "get", "words", *words]
-        done = subprocess.run(command, capture_output=True, env=environment, check=True)
-        return done.stdout.decode("utf-8" if words else encoding)  # programs read UTF-8
+        result = subprocess.run(command, capture_output=True, env=environment, check=True)
+        # JSON consumers decode UTF-8, while tables use the locale's encoding.
+        return result.stdout.decode("utf-8" if words else encoding)
 
-    assert json.loads(said("ä")) == value
-    assert json.loads(said("-o", "json"))["value"] == {"ä": value}
-    assert len(said().splitlines()) == 2
+    assert json.loads(map_get("ä")) == value
+    assert json.loads(map_get("-o", "json"))["value"] == {"ä": value}
+    assert len(map_get().splitlines()) == 2
     agent.client.request("DELETE", "v1", "names", "words")
 
 
-def test_no_help_is_cut_and_no_action_lacks_it() -> None:
-    top = parser("")
-    for name, verb in top.verbs.items():
-        for text in (each.help for each in _choices(verb)):
+def test_every_action_has_help_and_summaries_fit_one_line() -> None:
+    root = build_parser("")
+    for name, parser in root.subcommands.items():
+        for text in (each.help for each in subcommand_help_entries(parser)):
             assert text, f"an action of `coterie {name}` has no help"
-        assert len(_choices(verb)) == len(verb.verbs)
-    for listed in _choices(top):
-        whole, shown = listed.help, re.split(r" \(|;|:", listed.help)[0]
-        assert len(shown) <= BRIEF_MAX or len(whole) <= BRIEF_MAX, whole
+        assert len(subcommand_help_entries(parser)) == len(parser.subcommands)
+    for entry in subcommand_help_entries(root):
+        full, shown = entry.help, re.split(r" \(|;|:", entry.help)[0]
+        assert len(shown) <= MAX_HELP_SUMMARY_CHARS or len(full) <= MAX_HELP_SUMMARY_CHARS, full
 
 
-def _choices(verb: Parser) -> list:
-    """The verbs or actions in the help."""
-    return (
-        getattr(verb._subparsers, "_group_actions", [None])[0]._choices_actions
-        if (verb._subparsers)
-        else []
-    )
-
-
-def test_no_table_has_an_object(agent: Agent, capsys: Output, tmp_path: Path) -> None:
+def test_tables_flatten_nested_objects(agent: Agent, capsys: Output, tmp_path: Path) -> None:
     assert "{" not in printed(capsys, "info")
     file = tmp_path / "agent.toml"
     file.write_text(
@@ -65,7 +58,7 @@ def test_no_table_has_an_object(agent: Agent, capsys: Output, tmp_path: Path) ->
     assert not re.search(r"{\"", table)
 
 
-def test_settings_are_shown_without_passwords(capsys: Output, tmp_path: Path) -> None:
+def test_config_show_redacts_passwords(capsys: Output, tmp_path: Path) -> None:
     file = tmp_path / "agent.toml"
     file.write_text("""
 [services.web]
@@ -88,20 +81,20 @@ load = "env PGPASSWORD=hunter2 psql postgres://ann:hunter2@db/shop"
             assert kept in shown
 
 
-def test_words_are_taken_in_any_letter_case(agent: Agent, capsys: Output) -> None:
+def test_keyword_values_are_case_insensitive(agent: Agent, capsys: Output) -> None:
     assert json.loads(printed(capsys, "members", "-o", "JSON", "--color", "Never"))["members"]
     assert printed(capsys, "wait", "--for", "Members=1") == ""
     assert printed(capsys, "counter", "increment", "words", "--acks", "All") == "1\n"
     assert printed(capsys, "counter", "delete", "words") == ""
 
 
-def test_without_an_agent_the_doctor_names_only_addresses_for_commands(
+def test_offline_doctor_lists_only_http_api_addresses(
     agent: Agent, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = agent.http.removeprefix("http://")
-    monkeypatch.setattr(silence, "agents", lambda: iter([7]))
+    address = agent.http.removeprefix("http://")
+    monkeypatch.setattr(offline_checks, "agents", lambda: iter([7]))
     others = [agent.gossip, "127.0.0.1:9"]
-    monkeypatch.setattr(silence.Ports, "called", lambda *_: [*others, place])
+    monkeypatch.setattr(offline_checks.Ports, "called", lambda *_: [*others, address])
     assert run("doctor", "--agent", "127.0.0.1:9") == 1
-    said = capsys.readouterr().out
-    assert f"agents of this machine listen at {place}; try: --agent {place}\n" in said
+    out = capsys.readouterr().out
+    assert f"agents on this host are listening on {address}; try: pass --agent {address}\n" in out

@@ -1,4 +1,4 @@
-"""`coterie lead NAME -- COMMAND`: the command runs while the agent leads, and not longer."""
+"""`coterie lead NAME -- COMMAND` runs the command only while the agent is the leader."""
 
 import os
 import signal
@@ -16,13 +16,13 @@ LEAD = [sys.executable, "-m", "coterie", "lead"]
 
 
 @contextmanager
-def leading(*words, agent=None):
-    """`coterie lead`, of which the command has said its first line."""
+def leading(*arguments, agent=None):
+    """Start `coterie lead`, and yield the process once the command has printed its first line."""
     environment = os.environ | ({"COTERIE_AGENT": agent.http} if agent else {})
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    with subprocess.Popen([*LEAD, *words], env=environment, **pipes) as process:
+    with subprocess.Popen([*LEAD, *arguments], env=environment, **pipes) as process:
         try:
-            process.first = process.stdout.readline()
+            process.first_line = process.stdout.readline()
             yield process
         finally:
             process.kill()
@@ -32,8 +32,8 @@ def script(text):
     return ["--", "sh", "-c", text]
 
 
-def runs(pid):
-    """Whether a process has not ended; a zombie has."""
+def is_running(pid):
+    """Return whether the process `pid` exists and is not a zombie."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8") as file:
             return file.read().rpartition(")")[2].split()[0] != "Z"
@@ -41,21 +41,21 @@ def runs(pid):
         return False
 
 
-def test_the_command_gets_its_words_and_the_term_and_gives_its_status(agent):
+def test_lead_passes_arguments_and_term_and_returns_exit_code(agent):
     text = 'echo "$COTERIE_TERM" "$COTERIE_AGENT" "$@"; exit 7'
     with leading("job", *script(text), "sh", "--", "-o") as first:
         assert first.wait() == 7
     with leading("job", *script(text), "sh") as second:
         assert second.wait() == 7
-    one, two = first.first.split(), second.first.split()
+    one, two = first.first_line.split(), second.first_line.split()
     assert one[1:] == [agent.http, "--", "-o"]
     assert one[0] < two[0]
     assert one[0].endswith("/solo")
 
 
-def test_what_cannot_be_run(agent, capsys):
-    assert "no command follows" in failing(capsys, 2, "lead", "job")
-    assert "a command follows after --" in failing(capsys, 2, "lead", "job", "./report.sh")
+def test_lead_reports_missing_or_invalid_command(agent, capsys):
+    assert "no command given" in failing(capsys, 2, "lead", "job")
+    assert "put the command after --" in failing(capsys, 2, "lead", "job", "./report.sh")
     assert "unrecognized arguments: ./run" in failing(capsys, 2, "lead", "job", "./run")
     assert "needs the names" in failing(capsys, 2, "lead", "job", "--majority", "--", "true")
     with leading("job", "--", "./absent") as process:
@@ -63,20 +63,20 @@ def test_what_cannot_be_run(agent, capsys):
         assert "cannot run ./absent" in process.stderr.read()
 
 
-def test_one_command_runs_at_a_time_with_all_that_it_has_started(agent):
+def test_lead_runs_one_process_group_at_a_time(agent):
     with leading("job", *script("sleep 1000 & echo $!")) as first:
-        left_behind = int(first.first)
+        orphan_pid = int(first.first_line)
         assert first.wait() == 0
-        assert not runs(left_behind)
+        assert not is_running(orphan_pid)
         with leading("job", *script("echo; exec sleep 1000")) as second:
             with leading("--timeout", "100ms", "job", "--", "true") as late:
                 assert late.wait() == 1
-                assert "another member leads 'job'" in late.stderr.read()
+                assert "another member is the leader of 'job'" in late.stderr.read()
             second.terminate()
             assert second.wait() == 128 + signal.SIGTERM
 
 
-def test_signals_are_passed_on(agent):
+def test_lead_forwards_signals(agent):
     text = "trap 'echo usr' USR1; trap 'exit 5' TERM; echo; while :; do sleep 0.05; done"
     with leading("job", *script(text)) as process:
         process.send_signal(signal.SIGUSR1)
@@ -88,13 +88,13 @@ def test_signals_are_passed_on(agent):
         assert process.wait() in (6, 128 + signal.SIGINT)
 
 
-def test_the_command_ends_also_when_coterie_lead_is_killed(agent):
+def test_command_is_stopped_when_lead_is_killed(agent):
     text = "trap 'echo usr' USR1; echo $$; while :; do sleep 0.05; done"
     with leading("job", *script(text)) as process:
         process.send_signal(signal.SIGUSR1)
         assert process.stdout.readline() == "usr\n"
         process.kill()
-        until(lambda: not runs(int(process.first)))
+        until(lambda: not is_running(int(process.first_line)))
 
 
 @pytest.fixture
@@ -111,17 +111,17 @@ def agents():
         cluster.close(keep_logs=False)
 
 
-def test_a_command_that_has_lost_the_leadership_is_ended_with_its_group(agents):
+def test_process_group_is_stopped_when_leadership_is_lost(agents):
     one, two = agents
     text = "trap 'echo over; exit 4' TERM; (trap '' TERM; echo $$; sleep 1000) & wait"
     with leading("--kill-after", "200ms", "job", *script(text), agent=one) as process:
-        stubborn = os.getpgid(int(process.first))
+        group_id = os.getpgid(int(process.first_line))
         one.kill()
         with leading("job", *script("echo $COTERIE_TERM"), agent=two) as successor:
             assert successor.wait() == 0
-            assert successor.first.endswith("/two\n")
+            assert successor.first_line.endswith("/two\n")
         assert process.wait() == 4
         assert process.stdout.read() == "over\n"
-        assert "the leadership 'job' is lost: cannot reach" in process.stderr.read()
+        assert "lost leadership of 'job': cannot reach" in process.stderr.read()
         with pytest.raises(ProcessLookupError):
-            os.killpg(stubborn, 0)
+            os.killpg(group_id, 0)

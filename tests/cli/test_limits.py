@@ -1,11 +1,11 @@
-"""The verb limit."""
+"""The `limit` subcommand."""
 
 import json
 
 from tests.cli.running import failing, printed, run
 
 
-def test_a_hit_tells_by_its_exit_code(agent, capsys):
+def test_limit_hit_reports_result_in_exit_code(agent, capsys):
     hit = "limit", "hit", "deploy", "web", "--rate", "2", "--per", "24h"
     assert printed(capsys, *hit) == ""
     assert json.loads(printed(capsys, *hit, "-o", "json"))["remaining"] == 0

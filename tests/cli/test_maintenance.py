@@ -1,4 +1,4 @@
-"""The verbs drop, erase and verify, and entries with a time to live, with a real agent."""
+"""The `drop`, `erase` and `verify` subcommands and the `--ttl` option, against a real agent."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from tests.cli.running import failing, printed
 from tests.node.waiting import until
 
 
-def test_a_name_is_dropped(agent, capsys):
+def test_drop_deletes_name(agent, capsys):
     printed(capsys, "set", "add", "dropped", "x")
     assert printed(capsys, "drop", "dropped") == ""
     assert "there is nothing under 'dropped'" in failing(capsys, 1, "drop", "dropped")
 
 
-def test_data_is_erased(agent, capsys):
+def test_erase_removes_key_or_name(agent, capsys):
     printed(capsys, "map", "put", "people", "ann", "here")
-    assert printed(capsys, "erase", "people", "ann") == "nothing is left\n"
+    assert printed(capsys, "erase", "people", "ann") == "erased on all members\n"
     assert json.loads(printed(capsys, "map", "get", "people", "-o", "json")) == {"value": {}}
     assert json.loads(printed(capsys, "erase", "people", "-o", "json"))["complete"] is True
     printed(capsys, "counter", "increment", "erased")
     assert "which has no keys" in failing(capsys, 2, "erase", "erased", "k")
 
 
-def test_an_agent_alone_has_nobody_to_compare_with(agent, capsys):
+def test_verify_on_single_agent_repairs_nothing(agent, capsys):
     assert json.loads(printed(capsys, "verify", "-o", "json")) == {"repaired": {}}
 
 
-def test_entries_and_elements_end(agent: Agent, capsys):
+def test_entries_and_elements_expire_after_ttl(agent: Agent, capsys):
     printed(capsys, "map", "put", "sessions", "s", "ann", "--ttl", "200ms")
     printed(capsys, "set", "add", "online", "ann", "--ttl", "200ms")
     until(lambda: printed(capsys, "set", "get", "online").strip() == "")

@@ -1,4 +1,4 @@
-"""How answers are printed."""
+"""Sorting, colors, and escaping of control characters in the output."""
 
 import io
 import json
@@ -8,21 +8,21 @@ import pytest
 
 from coterie.cli import output
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.output import natural
+from coterie.cli.output import natural_sort_key
 from tests.cli.running import Output, printed, run
 
 
-def test_names_are_sorted_as_people_do() -> None:
-    assert sorted(["web-10", "web-2", "db", "10", "9"], key=natural) == [
+def test_natural_sort_orders_numbers_by_value() -> None:
+    assert sorted(["web-10", "web-2", "db", "10", "9"], key=natural_sort_key) == [
         *("9", "10", "db", "web-2", "web-10")
     ]
 
 
-def test_tags_are_no_commands_to_a_terminal(agent: Agent, capsys: Output) -> None:
-    """Any member can set its own, and all look at them."""
+def test_control_characters_in_tags_are_escaped(agent: Agent, capsys: Output) -> None:
+    """Any member can set its own tags, so they must not inject escape sequences."""
     printed(capsys, "tags", "set", "role=\x1b[2Jweb\nroot", "c1=\x9b2J")
-    for verb in ("members",), ("tags", "get"):
-        table = printed(capsys, *verb)
+    for arguments in ("members",), ("tags", "get"):
+        table = printed(capsys, *arguments)
         assert r"\x1b[2Jweb\nroot" in table
         assert all(line.isprintable() for line in table.splitlines())
     assert len(printed(capsys, "members").splitlines()) == 2
@@ -32,19 +32,19 @@ def test_tags_are_no_commands_to_a_terminal(agent: Agent, capsys: Output) -> Non
 
 
 class Terminal(io.StringIO):
-    """Shows what is printed to a person."""
+    """A text buffer that claims to be a terminal."""
 
     def isatty(self):
         return True
 
 
-def test_states_and_errors_have_colors_where_a_person_reads(agent, capsys, monkeypatch):
+def test_states_and_errors_are_colored_when_color_is_enabled(agent, capsys, monkeypatch):
     plain = printed(capsys, "members")
     assert plain.splitlines()[1].split()[2] == "alive"
     assert printed(capsys, "--color", "always", "members") == plain.replace(
         "alive", "\x1b[32malive\x1b[0m"
     )
-    monkeypatch.setattr(output, "when", "auto")
+    monkeypatch.setattr(output, "color_mode", "auto")
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setattr(sys, "stderr", Terminal())
@@ -53,7 +53,7 @@ def test_states_and_errors_have_colors_where_a_person_reads(agent, capsys, monke
 
 
 @pytest.mark.parametrize(
-    ("variables", "has_some"),
+    ("variables", "expected"),
     [
         ({"TERM": "xterm"}, True),
         ({"TERM": "xterm", "NO_COLOR": ""}, True),
@@ -61,17 +61,17 @@ def test_states_and_errors_have_colors_where_a_person_reads(agent, capsys, monke
         ({"TERM": "dumb"}, False),
     ],
 )
-def test_a_terminal_has_colors_unless_it_or_its_user_refuses(variables, has_some, monkeypatch):
-    monkeypatch.setattr(output, "when", "auto")
+def test_color_depends_on_term_and_no_color(variables, expected, monkeypatch):
+    monkeypatch.setattr(output, "color_mode", "auto")
     monkeypatch.delenv("NO_COLOR", raising=False)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    assert output.has_color(Terminal()) is has_some
+    assert output.has_color(Terminal()) is expected
     assert not output.has_color(io.StringIO())
     assert not output.has_color(None)
 
 
-def test_data_is_no_command_to_a_terminal(agent, capsys, monkeypatch):
+def test_control_characters_in_data_are_escaped_only_on_terminal(agent, capsys, monkeypatch):
     printed(capsys, "set", "add", "notes", "\x1b[2J")
     assert printed(capsys, "set", "get", "notes") == "\x1b[2J\n"
     monkeypatch.setattr(sys, "stdout", Terminal())

@@ -1,4 +1,4 @@
-"""The verb render: a file that follows the services, and the proxies that read it."""
+"""The `render` subcommand, including real nginx and HAProxy instances that read its output."""
 
 import os
 import signal
@@ -58,8 +58,8 @@ backend web
 """
 
 
-class Name(BaseHTTPRequestHandler):
-    """Answers with the port that was asked."""
+class PortEchoHandler(BaseHTTPRequestHandler):
+    """Responds with the port number of its server."""
 
     def do_GET(self):
         text = str(self.server.server_port).encode()
@@ -69,16 +69,16 @@ class Name(BaseHTTPRequestHandler):
         self.wfile.write(text)
 
     def log_message(self, *_):
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 @pytest.fixture
 def servers():
-    """The ports of two servers that answer with their port, and a way to stop one."""
+    """Yield two running backend servers, keyed by port."""
     with ExitStack() as stack:
         running = {}
         for _ in range(2):
-            server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Name))
+            server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), PortEchoHandler))
             running[server.server_port] = server
             Thread(target=server.serve_forever, daemon=True).start()
             stack.callback(server.shutdown)
@@ -91,24 +91,25 @@ def port():
         return sock.getsockname()[1]
 
 
-def answers(port):
-    """Who answers a few requests through a proxy."""
-    found = set()
+def responding_backends(port):
+    """Send a few requests to the proxy at `port`, and return the backend ports that responded."""
+    ports = set()
     for _ in range(4):
-        with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}", timeout=5) as it:
-            found.add(int(it.read()))
-    return found
+        url = f"http://127.0.0.1:{port}"
+        with suppress(OSError), urllib.request.urlopen(url, timeout=5) as response:
+            ports.add(int(response.read()))
+    return ports
 
 
 @pytest.mark.parametrize(
-    ("program", "template", "options", "number"),
+    ("program", "template", "options", "reload_signal"),
     [
         ("nginx", NGINX, ["-e", "stderr", "-c"], signal.SIGHUP),
         ("haproxy", HAPROXY, ["-W", "-db", "-f"], signal.SIGUSR2),
     ],
 )
-def test_a_proxy_follows_the_services(
-    agent, servers, port, tmp_path, capsys, program, template, options, number
+def test_proxy_stops_routing_to_unhealthy_instance(
+    agent, servers, port, tmp_path, capsys, program, template, options, reload_signal
 ):
     need(program)
     source, out = tmp_path / "template", tmp_path / "out"
@@ -121,26 +122,26 @@ def test_a_proxy_follows_the_services(
     with ExitStack() as stack:
         proxy = stack.enter_context(subprocess.Popen([program, *options, str(out)]))
         stack.callback(proxy.terminate)
-        until(lambda: answers(port) == set(servers))
-        reload = f"kill -{int(number)} {proxy.pid}"
+        until(lambda: responding_backends(port) == set(servers))
+        reload = f"kill -{int(reload_signal)} {proxy.pid}"
         command = [sys.executable, "-m", "coterie", "render", source, out, "--exec", reload]
         render = stack.enter_context(subprocess.Popen(command))
         stack.callback(render.terminate)
-        gone, left = servers
-        servers[gone].shutdown()
-        servers[gone].server_close()
-        until(lambda: answers(port) == {left})
-        until(lambda: f":{gone}" not in out.read_text())
+        stopped, remaining = servers
+        servers[stopped].shutdown()
+        servers[stopped].server_close()
+        until(lambda: responding_backends(port) == {remaining})
+        until(lambda: f":{stopped}" not in out.read_text())
     for each in servers:
         printed(capsys, "services", "deregister", "web", f"--id={each}")
 
 
-async def test_a_token_that_is_refused_ends_it(tmp_path):
+async def test_render_exits_if_token_is_rejected(tmp_path):
     (tmp_path / "template").write_text("")
     _, token = new("read")
     (tmp_path / "tokens").write_text(token.line() + "\n")
-    async with served(http_tokens=tmp_path / "tokens") as place:
-        command = [sys.executable, "-m", "coterie", "render", "template", "out", "--agent", place]
+    async with served(http_tokens=tmp_path / "tokens") as address:
+        command = [sys.executable, "-m", "coterie", "render", "template", "out", "--agent", address]
         environment = os.environ | {"COTERIE_TOKEN": "another"}
         with trio.fail_after(60):
             done = await trio.run_process(
@@ -150,9 +151,7 @@ async def test_a_token_that_is_refused_ends_it(tmp_path):
     assert b"does not know this token" in done.stderr
 
 
-def test_the_command_runs_only_for_new_content_and_what_members_say_stays_a_word(
-    agent, tmp_path, capsys
-):
+def test_render_sanitizes_values_and_reloads_only_on_change(agent, tmp_path, capsys):
     source, out, ran = tmp_path / "template", tmp_path / "out", tmp_path / "ran"
     tag = "x; } evil {"
     assert printed(capsys, "services", "register", "a b", "--port=80", "--tag", tag) == ""
@@ -167,14 +166,15 @@ def test_the_command_runs_only_for_new_content_and_what_members_say_stays_a_word
     assert printed(capsys, *command) == ""
     assert out.read_text() == f"a_b 1 x____evil__ {tag}\n"
     assert os.stat(out).st_mode & 0o777 == 0o640
-    assert printed(capsys, *command) == ""  # a second mkdir would fail
+    # The command must not run again; a second mkdir would fail.
+    assert printed(capsys, *command) == ""
     printed(capsys, "services", "deregister", "a b")
-    assert "ended with status 1" in failing(capsys, 1, *command)
-    two = failing(capsys, 2, *command[:-1], "nginx -t && nginx -s reload")
-    assert "without a shell; try: sh -c 'nginx -t && nginx -s reload'" in two
+    assert "exited with status 1" in failing(capsys, 1, *command)
+    error = failing(capsys, 2, *command[:-1], "nginx -t && nginx -s reload")
+    assert "without a shell; try: use sh -c 'nginx -t && nginx -s reload'" in error
 
 
-def test_a_command_that_has_not_succeeded_is_due_at_the_next_start(agent, tmp_path, capsys):
+def test_pending_reload_survives_restart(agent, tmp_path, capsys):
     source, out, ran, go = (tmp_path / name for name in ("template", "out", "ran", "go"))
     source.write_text("new")
     go.mkdir()
@@ -189,13 +189,12 @@ def test_a_command_that_has_not_succeeded_is_due_at_the_next_start(agent, tmp_pa
     assert "status 1" in failing(capsys, 1, *once[:-1], f"rmdir {tmp_path}")
     assert printed(capsys, *once) == ""
     assert not go.exists()
-    assert printed(capsys, *once) == ""  # a second rmdir would fail
+    # The command must not run again; a second rmdir would fail.
+    assert printed(capsys, *once) == ""
     assert {path.name for path in tmp_path.iterdir()} == {"template", "out", "ran"}
 
 
-def test_the_command_runs_at_each_start_where_no_mark_would_stay(
-    agent, tmp_path, capsys, monkeypatch
-):
+def test_reload_runs_on_every_start_if_marker_cannot_persist(agent, tmp_path, capsys, monkeypatch):
     source, out = tmp_path / "template", tmp_path / "out"
     source.write_text("same")
     out.write_text("same")
@@ -206,16 +205,16 @@ def test_the_command_runs_at_each_start_where_no_mark_would_stay(
 
 
 @pytest.mark.parametrize(
-    ("template", "why"),
+    ("template", "message"),
     [
         ("{% for %}", "line 1"),
         ("{{ nothing }}", "'nothing' is undefined"),
         ("{{ service('x')[0].port }}", "no element 0"),
     ],
 )
-def test_a_wrong_template_writes_nothing(agent, tmp_path, capsys, template, why):
+def test_invalid_template_writes_nothing(agent, tmp_path, capsys, template, message):
     (tmp_path / "template").write_text(template)
     command = "render", str(tmp_path / "template"), str(tmp_path / "out"), "--once"
-    assert why in failing(capsys, 1, *command)
-    assert "no template" in failing(capsys, 1, "render", "absent", "out", "--once")
+    assert message in failing(capsys, 1, *command)
+    assert "template not found" in failing(capsys, 1, "render", "absent", "out", "--once")
     assert [path.name for path in tmp_path.iterdir()] == ["template"]

@@ -1,16 +1,16 @@
-"""The verb services."""
+"""The `services` and `checks` subcommands."""
 
 import json
 
 from tests.cli.running import failing, printed
 
 
-def test_a_service_from_its_registration_to_its_end(agent, capsys):
-    own = "web", "--id", "web-1"
+def test_service_lifecycle_from_register_to_deregister(agent, capsys):
+    instance = "web", "--id", "web-1"
     options = "--port", "80", "--address", "::1", "--tag", "v1", "--meta", "a=b", "--ttl", "1h"
-    assert printed(capsys, "services", "register", *own, *options) == ""
+    assert printed(capsys, "services", "register", *instance, *options) == ""
     assert printed(capsys, "services") == "NAME  HEALTHY  TAGS\nweb   0/1      v1\n"
-    assert "no member has" in failing(capsys, 1, "services", "list", "web", "--healthy")
+    assert "no matching instances" in failing(capsys, 1, "services", "list", "web", "--healthy")
     assert printed(capsys, "services", "report", "web", "passing", "--id", "web-1", "fine") == ""
     assert printed(capsys, "services", "list", "web", "--tag", "v1") == (
         "ID     MEMBER  ADDRESS   STATUS   TAGS  OUTPUT\n"
@@ -19,18 +19,20 @@ def test_a_service_from_its_registration_to_its_end(agent, capsys):
     assert "try: the id 'web-1'" in failing(capsys, 1, "services", "maintenance", "web")
     hint = "try: 'web' with the id 'web-1'"
     assert hint in failing(capsys, 1, "services", "maintenance", "web-1")
-    assert printed(capsys, "services", "maintenance", *own, "--reason", "an update") == ""
+    assert printed(capsys, "services", "maintenance", *instance, "--reason", "an update") == ""
     assert "critical  v1    maintenance an update" in printed(capsys, "services", "list", "web")
-    assert printed(capsys, "services", "maintenance", *own, "--off") == ""
+    assert printed(capsys, "services", "maintenance", *instance, "--off") == ""
     (found,) = json.loads(printed(capsys, "services", "list", "web", "-o", "json"))["instances"]
     assert (found["maintenance"], found["meta"]) == (None, {"a": "b"})
-    assert printed(capsys, "services", "deregister", *own) == ""
-    assert "no service with the id 'web-1'" in failing(capsys, 1, "services", "deregister", *own)
+    assert printed(capsys, "services", "deregister", *instance) == ""
+    assert "no service with the id 'web-1'" in failing(
+        capsys, 1, "services", "deregister", *instance
+    )
     assert json.loads(printed(capsys, "services", "-o", "json")) == {"services": []}
     assert "to 65535" in failing(capsys, 2, "services", "register", "web", "--port", "70000")
 
 
-def test_a_check_of_the_machine_from_its_registration_to_its_end(agent, capsys):
+def test_host_check_determines_status_of_services(agent, capsys):
     assert "required" in failing(capsys, 2, "checks", "register", "disk")
     assert printed(capsys, "services", "register", "web") == ""
     assert printed(capsys, "checks", "register", "disk", "--ttl", "1h") == ""

@@ -1,4 +1,4 @@
-"""The lines of a verb that follows a stream, in a pipe and in a terminal."""
+"""Timestamps in the output of streaming subcommands, in a pipe and on a terminal."""
 
 import json
 import os
@@ -18,13 +18,13 @@ WITH_TIME = r"[0-9]{4}-[0-9]{2}-[0-9]{2} [0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{3} ar
 
 @pytest.fixture
 def entry(agent, capsys):
-    """The stream says at once that it is there."""
+    """Add a presence entry, so that the stream has an item to send immediately."""
     printed(capsys, "presence", "add", "online", "ann", "--ttl", "1m")
 
 
-def first_line(*options, ends=os.pipe):
-    """What the command prints first."""
-    reader, writer = ends()
+def first_line(*options, open_pipe=os.pipe):
+    """Return the first line that `presence watch` prints."""
+    reader, writer = open_pipe()
     with subprocess.Popen([*COMMAND, *options], stdout=writer) as process, open(reader) as lines:
         os.close(writer)
         try:
@@ -33,16 +33,16 @@ def first_line(*options, ends=os.pipe):
             process.terminate()
 
 
-def test_programs_read_the_lines_that_they_know(entry):
+def test_piped_output_has_timestamps_only_on_request(entry):
     assert first_line() == "arrived ann\n"
     assert re.fullmatch(WITH_TIME, first_line("--timestamps"))
 
 
-def test_a_person_sees_the_time(entry):
-    assert re.fullmatch(WITH_TIME, first_line(ends=pty.openpty))
+def test_terminal_output_has_timestamps(entry):
+    assert re.fullmatch(WITH_TIME, first_line(open_pipe=pty.openpty))
 
 
-def test_an_object_has_the_time_in_utc(entry):
+def test_json_output_has_utc_timestamp(entry):
     content = json.loads(first_line("-o", "json"))
     time = datetime.fromisoformat(content.pop("time"))
     assert time.utcoffset() == timedelta(0)

@@ -1,22 +1,22 @@
-"""What the doctor finds out where no agent answers, for a user who may not look everywhere."""
+"""Offline checks of `coterie doctor`, run as a user with limited permissions."""
 
 import os
 from contextlib import contextmanager
 
 import pytest
 
-from coterie.cli.diagnosis import offline_checks as silence
+from coterie.cli.diagnosis import offline_checks
 from coterie.node import Config
 
-NOBODY = 65534
+UNPRIVILEGED_UID = 65534
 
 
 @contextmanager
-def another_user():
-    """Lose the rights of root, if these tests have them."""
+def unprivileged_user():
+    """Drop root privileges for the duration of the block, if the tests run as root."""
     is_root = os.getuid() == 0
     if is_root:
-        os.setresuid(NOBODY, NOBODY, 0)
+        os.setresuid(UNPRIVILEGED_UID, UNPRIVILEGED_UID, 0)
     try:
         yield
     finally:
@@ -25,12 +25,12 @@ def another_user():
 
 
 @pytest.mark.parametrize("within", ["here", "here/deeper"])
-def test_what_lies_in_a_directory_of_another_user_is_said_to_be_out_of_reach(tmp_path, within):
+def test_paths_in_inaccessible_directory_are_reported_as_permission_problems(tmp_path, within):
     private = tmp_path / "private"
     private.mkdir(mode=0)
     path = private / within
-    with another_user():
-        (directory, *_) = silence._directory(Config(data_dir=path), runs=False)
-        (socket,) = silence._socket(path)
-    assert directory.what.startswith("this user may not write to /")
-    assert socket.what.startswith("this user may not use /")
+    with unprivileged_user():
+        (directory, *_) = offline_checks._check_data_dir(Config(data_dir=path), is_running=False)
+        (socket,) = offline_checks._check_socket(path)
+    assert directory.what.startswith("the current user cannot write to /")
+    assert socket.what.startswith("the current user cannot access /")
