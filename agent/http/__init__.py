@@ -1,1 +1,1 @@
-"""The HTTP interface of an agent."""
+"""Route handlers of the agent's HTTP API, with one module per group of resources."""

@@ -1,7 +1,8 @@
-"""The caches of web workers in the agent of their machine: `coterie.adapters` asks here.
+"""RPC endpoint through which web workers (`coterie.adapters`) use a cache in their local agent.
 
-A request has the msgpack of a list: a method of `ReplicatedCache`, its two options, and what it is
-given. The answer is that of the method. Only the workers know what their bytes are.
+The request body is a msgpack list: the name of a `ReplicatedCache` method, the cache options `size`
+and `cull`, and the method's arguments. The response is the msgpack-encoded return value. Cached
+bytes are opaque to the agent.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import described
 from coterie.crdt.values import normalise, pack
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.coordination.replicated_cache import ReplicatedCache
 from coterie.node.errors import SyncTimeout
 
-OCTETS = "application/octet-stream"
+OCTET_STREAM = "application/octet-stream"
 
 KEY, VALUE, TTL, ANY = (str,), (bytes, int), (int, float, NoneType), (object,)
 
@@ -38,44 +39,46 @@ METHODS: dict[str, tuple[tuple[type, ...], ...]] = {
     "clear": (),
     "pass_on": (),
 }
-"""What can be asked, and the types of what each is given."""
+"""The methods that clients may call, with the allowed types of each argument."""
 
-PASS_ON_SECONDS = 3.0
-"""Limit on the seconds for which a write waits until other members have it."""
+REPLICATION_TIMEOUT_SECONDS = 3.0
+"""Maximum time that `pass_on` waits for earlier writes to reach the other members."""
 
-LOOK_SECONDS = 0.1
-"""Seconds between two looks which members run."""
+MEMBER_POLL_SECONDS = 0.1
+"""Interval at which `pass_on` recounts the live members while it waits."""
 
 
 class CacheRoutes(Resource):
     @route("POST /v1/caches/{name:text}", "write", "name")
-    @described(body={}, takes=OCTETS, media=OCTETS)
-    async def ask(self, request: Request) -> Response:
-        """What `CoterieCache` asks of a cache in this agent, for `agent=` and `AGENT`."""
-        method, size, cull, arguments = _parsed(await request.body())
+    @described(body={}, body_media_type=OCTET_STREAM, media_type=OCTET_STREAM)
+    async def call(self, request: Request) -> Response:
+        """Call a method of a cache in this agent. `CoterieCache` uses this route when it is
+        configured with `agent=` or `AGENT`.
+        """
+        method, size, cull, arguments = _parse_call(await request.body())
         name = f"agent {request.path_params['name']}"
-        await inner.sort(self.node)
-        with refusals():
+        await internal_api.sort(self.node)
+        with translate_errors():
             if method == "pass_on":
-                await self._pass_on()
-                return Response(pack(None), media_type=OCTETS)
-            values = ReplicatedCache(lambda: self.node, name, size, cull)
-            found = getattr(values, method)(*arguments)
-        return Response(pack(normalise(found)), media_type=OCTETS)
+                await self._wait_for_replication()
+                return Response(pack(None), media_type=OCTET_STREAM)
+            cache = ReplicatedCache(lambda: self.node, name, size, cull)
+            result = getattr(cache, method)(*arguments)
+        return Response(pack(normalise(result)), media_type=OCTET_STREAM)
 
-    async def _pass_on(self) -> None:
-        with trio.move_on_after(PASS_ON_SECONDS):
+    async def _wait_for_replication(self) -> None:
+        with trio.move_on_after(REPLICATION_TIMEOUT_SECONDS):
             while True:
-                running = sum(member.state == "alive" for member in self.node.members())
+                alive = sum(member.state == "alive" for member in self.node.members())
                 try:
-                    await self.node.sync(acks=max(1, running), timeout=LOOK_SECONDS)
+                    await self.node.sync(acks=max(1, alive), timeout=MEMBER_POLL_SECONDS)
                 except SyncTimeout:
                     continue
                 return
 
 
-def _parsed(body: bytes) -> tuple[str, int, int, list[Any]]:
-    """What is asked; a `Problem` when it is nothing that can be."""
+def _parse_call(body: bytes) -> tuple[str, int, int, list[Any]]:
+    """Return the method, `size`, `cull` and arguments of a call, or raise a 400 `Problem`."""
     try:
         method, size, cull, *arguments = msgpack.unpackb(body)
         options = zip(((int,), (int,), *METHODS[method]), (size, cull, *arguments), strict=True)
@@ -85,4 +88,4 @@ def _parsed(body: bytes) -> tuple[str, int, int, list[Any]]:
             return method, size, cull, arguments
     except (ValueError, TypeError, KeyError, RecursionError, msgpack.UnpackException):
         pass
-    raise Problem(400, "no question for a cache: keys are text, and only whole numbers are added")
+    raise Problem(400, "invalid cache request: keys must be strings and increments integers")

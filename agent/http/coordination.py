@@ -1,8 +1,11 @@
-"""Presence, owners, leaders and limits over HTTP.
+"""Routes for presence, key ownership, leader election and rate limiting.
 
-A client that takes something says for how long. With ``POST``, as long as the request is open: its
-answer is a stream that says first that it is taken, and later that it was lost. With ``PUT``, for
-``?ttl=``: the same request renews it, so it may be repeated at any time, and ``DELETE`` ends it.
+A client can hold a presence entry or a leadership in two ways:
+
+* ``POST`` holds it for as long as the request stays open. The response is an event stream that
+  reports first the acquisition and later the loss.
+* ``PUT`` takes a lease for ``?ttl=``. Repeating the request renews the lease, so retries are always
+  safe. ``DELETE`` releases the lease.
 """
 
 from __future__ import annotations
@@ -16,23 +19,23 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from coterie.agent.http.requests.bodies import (
-    answer,
-    duration,
-    flag,
-    long_answer,
-    number,
+    collection_response,
+    json_response,
+    parse_int,
     parse_json,
     plain,
+    query_duration,
+    query_flag,
 )
-from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
-from coterie.agent.http.requests.schemas import COUNT, TIME, described, fields, listed
+from coterie.agent.http.requests.schemas import COUNT, DURATION, array_of, described, fields
 from coterie.agent.http.requests.serializers import MEMBER, member_object
-from coterie.agent.http.requests.streams import EVENTS, stream
+from coterie.agent.http.requests.streams import EVENT_STREAM, sse_response
 from coterie.crdt.values import element_to_key
 from coterie.gossip import where
 from coterie.gossip.timers import Timers
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.coordination.leadership import Candidate
 from coterie.node.coordination.presence import check_topic
 from coterie.node.coordination.rate_limiters import ExactLimiter, Limiter
@@ -43,26 +46,26 @@ from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader
 from coterie.node.tag_filters import parse, selected
 
-LINGER_MAX = 3600.0
-"""The most seconds for which a leader goes on without its client."""
+MAX_LINGER_SECONDS = 3600.0
+"""Maximum time that a leadership can outlast the connection of its client."""
 
 
-ENTRIES = fields(entries=listed(fields(entry=Any, member=str, data=Any)))
+ENTRIES = fields(entries=array_of(fields(entry=Any, member=str, data=Any)))
 
 
-class Held(NamedTuple):
-    """An entry that a client holds."""
+class LeasedEntry(NamedTuple):
+    """A presence entry that a client holds with a lease."""
 
     key: str
-    """Where presence has it."""
+    """The key that identifies the entry in the peer's presence table."""
     body: bytes
-    """The data, as the client sent it."""
+    """The entry's data, exactly as the client sent it."""
 
 
 class CoordinationRoutes(Resource):
     def __init__(self, node: Node, nursery: trio.Nursery) -> None:
         self.node = node
-        self.entries = Leases[Held](lambda held: self._withdraw(held.key))
+        self.entries = Leases[LeasedEntry](lambda held: self._withdraw(held.key))
         self.candidates = Leases[Candidate](Candidate.resign)
         nursery.start_soon(self.entries.run)
         nursery.start_soon(self.candidates.run)
@@ -70,107 +73,121 @@ class CoordinationRoutes(Resource):
     # Presence.
 
     @route("GET /v1/presence/{topic:text}", "read", "topic")
-    @described(query={"watch": bool}, answer=ENTRIES, may_stream=True)
+    @described(query={"watch": bool}, response=ENTRIES, may_stream=True)
     async def presence(self, request: Request) -> Response:
-        """The entries of a topic; with ``?watch=true`` a stream, of those and of each change."""
+        """List the presence entries of a topic. With ``?watch=true``, stream the current entries
+        and then every change.
+        """
         topic = _topic(request)
-        if flag(request, "watch"):
-            return stream(self.node.presence(topic).watch())
-        return long_answer(iter(self._rows(topic)), list, "entries")
+        if query_flag(request, "watch"):
+            return sse_response(self.node.presence(topic).watch())
+        return collection_response(iter(self._rows(topic)), list, "entries")
 
     @route("GET /v1/presence/{topic:text}/{entry:text}", "read", "topic")
-    @described(answer=ENTRIES)
+    @described(response=ENTRIES)
     async def entry(self, request: Request) -> Response:
-        """One entry, as often as it was added; 404 when it is absent."""
+        """Get a presence entry. The response has one row for each time the entry was added. Returns
+        404 if the entry is not present.
+        """
         topic, entry = _topic(request), request.path_params["entry"]
-        with refusals():
+        with translate_errors():
             rows = self._rows(topic, element_to_key(entry))
         if not rows:
             raise Problem(404, f"{entry!r} is not present in {topic!r}")
-        return answer({"entries": rows})
+        return json_response({"entries": rows})
 
-    def _rows(self, topic: str, only: bytes | None = None) -> list[dict[str, Any]]:
+    def _rows(self, topic: str, entry_key: bytes | None = None) -> list[dict[str, Any]]:
         return [
             {"entry": plain(entry), "member": member, "data": plain(data)}
-            for _, member, entry, data in inner.active_peer(self.node).presences.held(topic, only)
+            for _, member, entry, data in internal_api.active_peer(self.node).presences.held(
+                topic, entry_key
+            )
         ]
 
     @route("POST /v1/presence/{topic:text}/{entry:text}", "write", "topic")
-    @described(body=Any, may_be_empty=True, media=EVENTS)
-    async def entry_stay(self, request: Request) -> Response:
-        """Add an entry for as long as the request is open."""
+    @described(body=Any, body_optional=True, media_type=EVENT_STREAM)
+    async def entry_hold(self, request: Request) -> Response:
+        """Add a presence entry for as long as the request stays open."""
         topic, entry = _topic(request), request.path_params["entry"]
-        _check_no_ttl(request)
-        presences, reader = inner.active_peer(self.node).presences, EventReader[dict[str, Any]]()
+        _reject_ttl(request)
+        presences, reader = (
+            internal_api.active_peer(self.node).presences,
+            EventReader[dict[str, Any]](),
+        )
         key = self._add(topic, entry, await request.body())
 
-        def look(_: bytes) -> None:
+        def on_change(_: bytes) -> None:
             if not presences.holds(key):
-                presences.unfollow(topic, look)
+                presences.unfollow(topic, on_change)
                 reader.notice({"kind": "removed", "topic": topic, "entry": entry})
                 reader.close()
 
-        def end() -> None:
-            presences.unfollow(topic, look)
+        def on_close() -> None:
+            presences.unfollow(topic, on_change)
             self._withdraw(key)
 
-        presences.follow(topic, look)
+        presences.follow(topic, on_change)
         reader.notice({"kind": "added", "topic": topic, "entry": entry})
-        return stream(inner.until_left(self.node, reader), end)
+        return sse_response(internal_api.until_left(self.node, reader), on_close)
 
     @route("PUT /v1/presence/{topic:text}/{entry:text}", "write", "topic")
     @described(
-        query={"ttl": TIME, "id": str},
-        needs=("ttl",),
+        query={"ttl": DURATION, "id": str},
+        required=("ttl",),
         body=Any,
-        may_be_empty=True,
-        answer=fields(topic=str, entry=str, ttl=float),
+        body_optional=True,
+        response=fields(topic=str, entry=str, ttl=float),
     )
     async def entry_renew(self, request: Request) -> Response:
-        """Add an entry for a time, or longer. Each ``?id=`` adds it once more."""
-        name, seconds = _entry_name(request), _ttl(request)
-        presences, body = inner.active_peer(self.node).presences, await request.body()
+        """Add a presence entry with a TTL, or renew it. Each distinct ``?id=`` adds a separate
+        instance of the entry.
+        """
+        name, seconds = _entry_lease_key(request), _required_ttl(request)
+        presences, body = internal_api.active_peer(self.node).presences, await request.body()
         held = self.entries.get(name)
         if held is None or held.body != body or not presences.holds(held.key):
-            before, held = held, Held(self._add(*name[:2], body), body)
-            if before is not None:
-                self._withdraw(before.key)
+            previous, held = held, LeasedEntry(self._add(*name[:2], body), body)
+            if previous is not None:
+                self._withdraw(previous.key)
         self.entries.hold(name, held, seconds)
-        return answer({**request.path_params, "ttl": seconds})
+        return json_response({**request.path_params, "ttl": seconds})
 
     @route("DELETE /v1/presence/{topic:text}/{entry:text}", "write", "topic")
-    @described(query={"id": str}, answer=fields(topic=str, entry=str))
+    @described(query={"id": str}, response=fields(topic=str, entry=str))
     async def entry_remove(self, request: Request) -> Response:
-        """Remove what such a request has added, 404 if it is not there any more."""
-        name = _entry_name(request)
+        """Remove a presence entry that was added with PUT. Returns 404 if its lease has ended."""
+        name = _entry_lease_key(request)
         if self.entries.get(name) is None:
-            raise Problem(404, f"no request at this agent holds {name[1]!r} in {name[0]!r}")
-        self.entries.end(name)
-        return answer(request.path_params)
+            raise Problem(404, f"this agent has no lease for {name[1]!r} in {name[0]!r}")
+        self.entries.release(name)
+        return json_response(request.path_params)
 
     def _add(self, topic: str, entry: str, body: bytes) -> str:
-        """Add an entry with the body of its request as data; returns the key that it has."""
+        """Add a presence entry with the JSON in `body` as its data, and return its key."""
         data = parse_json(body) if body else None
-        with refusals():
-            return inner.active_peer(self.node).presences.add(topic, entry, data)
+        with translate_errors():
+            return internal_api.active_peer(self.node).presences.add(topic, entry, data)
 
     def _withdraw(self, key: str) -> None:
-        with suppress(NodeClosed):  # it has ended with the node
-            inner.active_peer(self.node).presences.withdraw(key)
+        # If the node has left, the entry is already gone.
+        with suppress(NodeClosed):
+            internal_api.active_peer(self.node).presences.withdraw(key)
 
     # Owners.
 
     @route("GET /v1/owners/{key:text}", "read", "key")
     @described(
         query={"n": {**COUNT, "minimum": 1}, "where": str, "weights": str, "zones": str},
-        answer=fields(key=str, owners=listed(MEMBER), mine=bool),
+        response=fields(key=str, owners=array_of(MEMBER), mine=bool),
     )
     async def owners(self, request: Request) -> Response:
-        """The member that owns a key, or the first ``?n=``; 404 when none may."""
+        """Get the member that owns a key. With ``?n=``, get the first n owners. Returns 404 if no
+        member is eligible.
+        """
         key, query = request.path_params["key"], request.query_params
         text = query.get("n", "1")
-        n = number(text, f"n: {text!r} is not a number of owners, from 1", least=1)
-        with refusals():
+        n = parse_int(text, f"n must be a positive integer, got {text!r}", minimum=1)
+        with translate_errors():
             conditions = selected(map(parse, query.getlist("where")))
             owners = self.node.owners(
                 key,
@@ -180,154 +197,170 @@ class CoordinationRoutes(Resource):
                 zones=query.get("zones", ""),
             )
         if not owners:
-            raise Problem(404, f"no member may own {key!r}")
+            raise Problem(404, f"no member is eligible to own {key!r}")
         mine = any(owner.name == self.node.name for owner in owners)
-        return answer({"key": key, "owners": [*map(member_object, owners)], "mine": mine})
+        return json_response({"key": key, "owners": [*map(member_object, owners)], "mine": mine})
 
     # Leaders.
 
     @route("GET /v1/leaders/{name:text}", "read", "name")
-    @described(answer=fields(name=str, term=str, member=MEMBER))
+    @described(response=fields(name=str, term=str, member=MEMBER))
     async def leader(self, request: Request) -> Response:
-        """The member that leads, and its term; 404 when none does."""
+        """Get the current leader and its term. Returns 404 if there is no leader."""
         name = request.path_params["name"]
-        found = inner.leader(self.node, name)
+        found = internal_api.leader(self.node, name)
         if found is None:
             raise Problem(404, f"no member leads {name!r}")
-        return answer({"name": name, "term": found[1], "member": member_object(found[0])})
+        return json_response({"name": name, "term": found[1], "member": member_object(found[0])})
 
     @route("POST /v1/leaders/{name:text}", "write", "name")
-    @described(query={"candidate": str, "linger": TIME, "majority": bool}, media=EVENTS)
+    @described(
+        query={"candidate": str, "linger": DURATION, "majority": bool}, media_type=EVENT_STREAM
+    )
     async def lead(self, request: Request) -> Response:
-        """Want to lead for as long as the request is open. With ``?candidate=`` and ``?linger=``, a
-        leader goes on for so long after that, unless the client ends it as such a candidate.
+        """Campaign for leadership for as long as the request stays open. With ``?candidate=`` and
+        ``?linger=``, a leader keeps the leadership for the linger time after the request closes,
+        unless the client deletes the candidate.
         """
         name, reader = request.path_params["name"], EventReader[dict[str, Any]]()
-        _check_no_ttl(request)
-        linger = duration(request, "linger", 0.0)
-        held = name, request.query_params.get("candidate", "")
-        if linger and not (held[1] and linger <= LINGER_MAX):
-            raise Problem(400, f"linger: up to {LINGER_MAX:g}s, with a name in ?candidate=")
+        _reject_ttl(request)
+        linger = query_duration(request, "linger", 0.0)
+        lease_key = name, request.query_params.get("candidate", "")
+        if linger and not (lease_key[1] and linger <= MAX_LINGER_SECONDS):
+            raise Problem(
+                400, f"linger must be at most {MAX_LINGER_SECONDS:g}s and requires ?candidate="
+            )
 
-        def changed() -> None:
+        def on_change() -> None:
             if candidate.term is not None:
                 reader.notice({"kind": "leading", "name": name, "term": str(candidate.term)})
             else:
                 reader.notice({"kind": "lost", "name": name, "why": candidate.why})
                 reader.close()
 
-        with refusals():
-            majority = flag(request, "majority")
-            candidate = Candidate(self.node, name, majority=majority, changed=changed)
+        with translate_errors():
+            majority = query_flag(request, "majority")
+            candidate = Candidate(self.node, name, majority=majority, changed=on_change)
 
-        def end() -> None:
+        def on_close() -> None:
             if linger and candidate.term is not None and not candidate.released:
-                self.candidates.hold(held, candidate, linger)
+                self.candidates.hold(lease_key, candidate, linger)
             else:
                 candidate.resign()
 
         if linger:
-            self.candidates.hold(held, candidate, SECONDS_MAX)
-        return stream(inner.until_left(self.node, reader), end)
+            self.candidates.hold(lease_key, candidate, MAX_LEASE_SECONDS)
+        return sse_response(internal_api.until_left(self.node, reader), on_close)
 
     @route("PUT /v1/leaders/{name:text}/{candidate:text}", "write", "name")
     @described(
-        query={"ttl": TIME, "timeout": TIME, "majority": bool},
-        needs=("ttl",),
-        answer=fields(name=str, candidate=str, leading=bool, ttl=float),
+        query={"ttl": DURATION, "timeout": DURATION, "majority": bool},
+        required=("ttl",),
+        response=fields(name=str, candidate=str, leading=bool, ttl=float),
     )
     async def candidate_renew(self, request: Request) -> Response:
-        """Want to lead for a time, or longer. The answer says whether this candidate leads, and
-        waits for that, up to ``?timeout=``.
+        """Register a candidate with a TTL, or renew it. Waits up to ``?timeout=`` for the candidate
+        to be elected, then reports whether it is the leader.
         """
-        name, seconds = tuple(request.path_params.values()), _ttl(request)
-        majority, timeout = flag(request, "majority"), duration(request, "timeout", None)
+        name, seconds = tuple(request.path_params.values()), _required_ttl(request)
+        majority, timeout = (
+            query_flag(request, "majority"),
+            query_duration(request, "timeout", None),
+        )
         candidate = self.candidates.get(name)
         if candidate is None or candidate.why or candidate.majority != majority:
-            self.candidates.end(name)
-            with refusals():
+            self.candidates.release(name)
+            with translate_errors():
                 candidate = Candidate(self.node, name[0], majority=majority)
         self.candidates.hold(name, candidate, seconds)
         with trio.move_on_after(min(timeout or 0, seconds)):
             await candidate.elected()
         leading = candidate.term is not None
         term = str(candidate.term) if leading else None
-        return answer({**request.path_params, "leading": leading, "term": term, "ttl": seconds})
+        return json_response(
+            {**request.path_params, "leading": leading, "term": term, "ttl": seconds}
+        )
 
     @route("DELETE /v1/leaders/{name:text}/{candidate:text}", "write", "name")
-    @described(answer=fields(name=str, candidate=str))
+    @described(response=fields(name=str, candidate=str))
     async def candidate_remove(self, request: Request) -> Response:
-        """Let others lead, 404 if this is no candidate any more."""
+        """Withdraw a candidate and give up its leadership. Returns 404 if the candidate is no
+        longer registered.
+        """
         name, candidate = request.path_params.values()
         if self.candidates.get((name, candidate)) is None:
-            raise Problem(404, f"{candidate!r} is no candidate for {name!r} at this agent")
-        self.candidates.end((name, candidate))
-        return answer(request.path_params)
+            raise Problem(404, f"{candidate!r} is not a candidate for {name!r} at this agent")
+        self.candidates.release((name, candidate))
+        return json_response(request.path_params)
 
 
 def _topic(request: Request) -> str:
     topic = str(request.path_params["topic"])
-    with refusals():
+    with translate_errors():
         check_topic(topic)
     return topic
 
 
-def _entry_name(request: Request) -> tuple[str, str, str]:
-    """What a request and its repetitions have in common, and no other one."""
+def _entry_lease_key(request: Request) -> tuple[str, str, str]:
+    """Return the topic, entry and ID, which together identify a lease across renewals."""
     return _topic(request), request.path_params["entry"], request.query_params.get("id", "")
 
 
-def _check_no_ttl(request: Request) -> None:
+def _reject_ttl(request: Request) -> None:
     if "ttl" in request.query_params:
-        raise Problem(400, "ttl: POST lasts as long as the request is open; PUT is for a time")
+        raise Problem(400, "ttl requires PUT; a POST lasts as long as the request stays open")
 
 
-def _ttl(request: Request) -> float:
-    seconds = duration(request, "ttl", None)
+def _required_ttl(request: Request) -> float:
+    seconds = query_duration(request, "ttl", None)
     if seconds is None:
-        raise Problem(400, "ttl: how long this lasts, like 30s; with POST, as long as the request")
-    if not 0 < seconds <= SECONDS_MAX:
-        raise Problem(400, "ttl: this lasts from a moment to a year")
+        raise Problem(400, "ttl is required, as in ?ttl=30s; use POST to hold without a ttl")
+    if not 0 < seconds <= MAX_LEASE_SECONDS:
+        raise Problem(400, "ttl must be greater than 0 and at most one year")
     return seconds
 
 
-WINDOW = {"rate": {**COUNT, "minimum": 1}, "per": TIME, "exact": bool}
-"""What a limit is, in the query."""
+LIMIT_PARAMETERS = {"rate": {**COUNT, "minimum": 1}, "per": DURATION, "exact": bool}
+"""Query parameters that define a rate limit."""
 
 
 class LimitRoutes(Resource):
     @route("POST /v1/limits/{name:text}/{key:text}", "write", "name")
     @described(
-        query={**WINDOW, "n": COUNT, "timeout": TIME},
-        needs=("rate", "per"),
-        answer=fields(admitted=bool, remaining=float, reset_at=float),
+        query={**LIMIT_PARAMETERS, "n": COUNT, "timeout": DURATION},
+        required=("rate", "per"),
+        response=fields(admitted=bool, remaining=float, reset_at=float),
     )
     async def hit(self, request: Request) -> Response:
-        """Whether this may happen now, ``?n=`` times; then it is counted."""
+        """Try to consume ``?n=`` hits from a rate limit. Only admitted hits are counted."""
         key, limiter = request.path_params["key"], self._limiter(request)
-        timeout, n = duration(request, "timeout", 1.0), _times(request, "n", "1")
-        with refusals():
+        timeout, n = query_duration(request, "timeout", 1.0), _query_count(request, "n", "1")
+        with translate_errors():
             if isinstance(limiter, Limiter):
                 admitted = limiter.hit(key, n)
             else:
                 admitted = await limiter.hit(key, n, timeout=timeout)
-        return answer({"admitted": admitted, **_state(limiter, key)})
+        return json_response({"admitted": admitted, **_state(limiter, key)})
 
     @route("GET /v1/limits/{name:text}/{key:text}", "read", "name")
-    @described(query=WINDOW, needs=("rate", "per"), answer=fields(remaining=float, reset_at=float))
-    async def left(self, request: Request) -> Response:
-        """How often this may still happen, and until when."""
+    @described(
+        query=LIMIT_PARAMETERS,
+        required=("rate", "per"),
+        response=fields(remaining=float, reset_at=float),
+    )
+    async def remaining(self, request: Request) -> Response:
+        """Get the remaining quota of a rate limit and the time at which it resets."""
         limiter = self._limiter(request)
-        with refusals():
-            return answer(_state(limiter, request.path_params["key"]))
+        with translate_errors():
+            return json_response(_state(limiter, request.path_params["key"]))
 
     def _limiter(self, request: Request) -> Limiter | ExactLimiter:
-        name, rate = request.path_params["name"], _times(request, "rate")
-        length = duration(request, "per", None)
+        name, rate = request.path_params["name"], _query_count(request, "rate")
+        length = query_duration(request, "per", None)
         if length is None:
-            raise Problem(400, "per: the length of a window, like 60s")
-        make = self.node.exact_limiter if flag(request, "exact") else self.node.limiter
-        with refusals():
+            raise Problem(400, "per is required: the length of the window, as in ?per=60s")
+        make = self.node.exact_limiter if query_flag(request, "exact") else self.node.limiter
+        with translate_errors():
             return make(name, rate=rate, per=length)
 
 
@@ -335,61 +368,62 @@ def _state(limiter: Limiter | ExactLimiter, key: str) -> dict[str, float]:
     return {"remaining": limiter.remaining(key), "reset_at": limiter.reset_at(key)}
 
 
-def _times(request: Request, name: str, default: str = "") -> int:
+def _query_count(request: Request, name: str, default: str = "") -> int:
     text = request.query_params.get(name, default)
     if not text:
-        raise Problem(400, f"{name}: how often, a whole number, as in ?{name}=5")
-    return number(text, f"{name}: {text!r} is not how often: a whole number from 0", digits=19)
+        raise Problem(400, f"{name} is required and must be an integer, as in ?{name}=5")
+    return parse_int(text, f"{name} must be a non-negative integer, got {text!r}", max_digits=19)
 
 
-SECONDS_MAX = 365 * 86400.0
-"""The longest time that a client can hold something without a word."""
+MAX_LEASE_SECONDS = 365 * 86400.0
+"""Maximum time that a lease can last without renewal."""
 
 T = TypeVar("T")
 
 
 class Leases(Generic[T]):
-    """What clients hold for a time under names of theirs, and lose unless they renew it: a client
-    that crashes costs nothing after that.
+    """A table of named leases that expire unless they are renewed.
+
+    Expiry frees the resources of a client that has crashed. `on_release` is called with the value
+    of each lease that expires or is released.
     """
 
-    def __init__(self, give_up: Callable[[T], None]) -> None:
-        """`give_up` is called with each thing that is not held any more."""
-        self._give_up = give_up
-        self._held: dict[Hashable, T] = {}
+    def __init__(self, on_release: Callable[[T], None]) -> None:
+        self._on_release = on_release
+        self._leases: dict[Hashable, T] = {}
         self._timers = Timers()
         self._sleep = trio.CancelScope()
 
     async def run(self) -> None:
-        """Give up what was not renewed in time; when this is cancelled, everything."""
+        """Release leases as they expire. On cancellation, release all remaining leases."""
         try:
             while True:
                 for action in self._timers.due(clock()):
                     action(0)
                 with trio.CancelScope() as self._sleep:
-                    self._set_alarm()
+                    self._update_deadline()
                     await trio.sleep_forever()
         finally:
-            for name in list(self._held):
-                self.end(name)
+            for name in list(self._leases):
+                self.release(name)
 
     def get(self, name: Hashable) -> T | None:
-        """What is held under a name."""
-        return self._held.get(name)
+        """Return the value of the lease `name`, or None if there is no such lease."""
+        return self._leases.get(name)
 
-    def hold(self, name: Hashable, thing: T, seconds: float) -> None:
-        """Hold a thing under a name for so long from now on."""
-        self._held[name] = thing
-        self._timers.set(name, clock() + int(seconds * NS), lambda _: self.end(name))
-        self._set_alarm()
+    def hold(self, name: Hashable, value: T, seconds: float) -> None:
+        """Create or renew the lease `name`, so that it expires `seconds` from now."""
+        self._leases[name] = value
+        self._timers.set(name, clock() + int(seconds * NS), lambda _: self.release(name))
+        self._update_deadline()
 
-    def end(self, name: Hashable) -> None:
-        """Give up what is held under a name, if anything is."""
-        if name in self._held:
+    def release(self, name: Hashable) -> None:
+        """Release the lease `name` if it exists."""
+        if name in self._leases:
             self._timers.stop(name)
-            self._give_up(self._held.pop(name))
+            self._on_release(self._leases.pop(name))
 
-    def _set_alarm(self) -> None:
+    def _update_deadline(self) -> None:
         if self._timers.next is not None:
             wait = (self._timers.next - clock()) / NS
             self._sleep.deadline = trio.current_time() + wait

@@ -1,8 +1,8 @@
-"""The dashboard, a page at `/` that shows the cluster while it changes.
+"""Routes of the dashboard, a live view of the cluster served at `/`.
 
-The page is made of the plain files in `agent/dashboard`, which need no token. Everything else that
-it shows and does goes through routes that do. Where agents ask for tokens, it sends one once, to
-`/v1/login`, and the browser keeps it in a cookie that no script can read: see `Entrance`.
+The static files in `agent/dashboard` need no token, but all data and actions go through routes that
+do. If the agent requires tokens, the page sends a token once to `/v1/login`, and the browser stores
+it in an HttpOnly cookie (see `RequestMiddleware`).
 """
 
 from __future__ import annotations
@@ -22,50 +22,53 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from coterie.agent.access.origin_checks import cookie_name
-from coterie.agent.http.messaging import everything
+from coterie.agent.http.messaging import subscribe_to_everything
 from coterie.agent.http.requests.bodies import (
     SLICE_SECONDS,
-    Stream,
-    answer,
+    StreamResponse,
+    json_response,
     plain,
     plain_key,
     to_json,
 )
-from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import TOKEN, Resource, route
-from coterie.agent.http.requests.schemas import COUNT, described, fields, listed
+from coterie.agent.http.requests.schemas import COUNT, array_of, described, fields
 from coterie.agent.http.requests.serializers import member_object
-from coterie.agent.http.requests.streams import EVENTS, stream_object
+from coterie.agent.http.requests.streams import EVENT_STREAM, stream_object
 from coterie.crdt import BoundedCounter, CrdtError, LWWMap, MVRegister, ORMap, ORSet, Replicated
 from coterie.crdt.keys import after_prefix, decode_key, encode_key, escape, split
 from coterie.crdt.paths import section, walk
 from coterie.crdt.schema import TYPES
 from coterie.crdt.store import INTERNAL, Store
 from coterie.crdt.values import key_to_element
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.coordination.limiter_stats import LIMITS
 from coterie.node.errors import SyncTimeout
 
 FOLDER = Path(__file__).parent.parent / "dashboard"
 
-MEDIA = {
+MEDIA_TYPES = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
     ".mjs": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
 }
-"""The files that are served, by their suffixes."""
+"""Media types by file suffix. Files with any other suffix are not served."""
 
 FILES = {
     path.relative_to(FOLDER).as_posix(): path.read_bytes()
     for path in FOLDER.rglob("*.*")
-    if path.suffix in MEDIA
+    if path.suffix in MEDIA_TYPES
 }
-"""Their contents, read once: an upgrade may remove them while the agent runs."""
+"""Contents of the static files. They are read at import, because an upgrade can remove them while
+the agent is running.
+"""
 
-HEADERS = {
-    "Cache-Control": "no-cache",  # asked for each time, with the ETag
+FILE_HEADERS = {
+    # Make the browser revalidate with the ETag on every load.
+    "Cache-Control": "no-cache",
     "Content-Security-Policy": (
         "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
         "object-src 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
@@ -73,66 +76,67 @@ HEADERS = {
     "Referrer-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
 }
-"""With these, a browser runs no script but these files, even if a page were to insert one."""
+"""Headers of static files. The content security policy blocks all other scripts, even if one is
+injected into the page.
+"""
 
-LOOK = 1.0
-"""Seconds between two looks at what the page shows all the time."""
+STATE_INTERVAL_SECONDS = 1.0
+"""Interval between state updates on the live stream."""
 
-SAME = '{"kind":"same"}'
-"""Says that nothing has changed, so that the page can tell that from an agent that hangs."""
+UNCHANGED_EVENT = '{"kind":"same"}'
+"""Sent instead of an unchanged state, so the page can distinguish an idle from a hung agent."""
 
-AGREE = 1.0
-"""Seconds that members have to say whether they hold all data."""
+MEMBER_TIMEOUT_SECONDS = 1.0
+"""Maximum time to wait for other members to acknowledge data or respond to a query."""
 
-LISTED = 100
-"""The most topics, leaderships and limits that the page lists, each."""
+MAX_LISTED_ITEMS = 100
+"""Maximum length of each list of presence topics, elections and rate limits."""
 
-CASES = 100
-"""The most suspicions that the page lists."""
+MAX_LISTED_SUSPICIONS = 100
 
-COOKIE_SECONDS = 30 * 86400
-"""Seconds for which a browser keeps a token."""
+COOKIE_MAX_AGE_SECONDS = 30 * 86400
 
 
 class DashboardRoutes(Resource):
     @route("GET /", "read", "*")
-    @described(media="text/html")
+    @described(media_type="text/html")
     async def page(self, request: Request) -> Response:
-        """The page itself."""
-        return _file("index.html", request)
+        """Get the dashboard page."""
+        return _file_response("index.html", request)
 
     @route("GET /dashboard/{file:path}", "read", "*")
-    @described(media="*/*")
+    @described(media_type="*/*")
     async def file(self, request: Request) -> Response:
-        """A file that the page loads."""
-        return _file(request.path_params["file"], request)
+        """Get a static file of the dashboard."""
+        return _file_response(request.path_params["file"], request)
 
     @route("POST /v1/login", "read", "*")
-    @described(answer=fields(cookie=str))
+    @described(response=fields(cookie=str))
     async def login(self, request: Request) -> Response:
-        """Have the browser keep the token of this request, which `Entrance` has accepted."""
+        """Store the request's bearer token in a browser cookie. The token must be valid."""
         kind, _, token = request.headers.get("authorization", "").partition(" ")
         return _with_cookie(request, token.strip() if kind.lower() == "bearer" else "")
 
     @route("DELETE /v1/login", "read", "*")
-    @described(answer=fields(cookie=str))
+    @described(response=fields(cookie=str))
     async def logout(self, request: Request) -> Response:
-        """Have the browser forget it."""
+        """Delete the token cookie from the browser."""
         return _with_cookie(request, "")
 
     @route("GET /v1/dashboard/live", "read")
-    @described(media=EVENTS)
+    @described(media_type=EVENT_STREAM)
     async def live(self, request: Request) -> Response:
-        """Server-sent events: `state`, whenever it has changed, or else `same`, about every second;
-        and in between what `/v1/monitor` has, but of the log the warnings alone.
+        """Stream dashboard updates as server-sent events. About once a second, the stream sends
+        `state` if the state has changed and `same` otherwise. It also carries the events of
+        `/v1/monitor`, but omits log records below the warning level.
         """
         token = request.scope.get(TOKEN)
-        return Stream(self._live("" if token is None else token.name), EVENTS)
+        return StreamResponse(self._live("" if token is None else token.name), EVENT_STREAM)
 
     async def _live(self, token: str) -> AsyncGenerator[str, None]:
-        # The rest of the log tells of member events, which come by themselves.
-        with everything(self.node, logging.WARNING) as reader:
-            told, due = "", trio.current_time()
+        # Lower log levels would only duplicate the membership events in this stream.
+        with subscribe_to_everything(self.node, logging.WARNING) as reader:
+            last_state, due = "", trio.current_time()
             while True:
                 event = None
                 with trio.move_on_at(due):
@@ -144,16 +148,17 @@ class DashboardRoutes(Resource):
                     yield f"data: {to_json(stream_object(event))}\n\n"
                     continue
                 state = to_json(await self._state() | {"token": token})
-                yield f"data: {SAME if state == told else state}\n\n"
-                told, due = state, trio.current_time() + LOOK
+                yield f"data: {UNCHANGED_EVENT if state == last_state else state}\n\n"
+                last_state, due = state, trio.current_time() + STATE_INTERVAL_SECONDS
 
     async def _state(self) -> dict[str, Any]:
-        """What the page shows all the time."""
-        node, store = self.node, inner.peer(self.node).store
-        digest = await inner.digest(node)
-        members = [member_object(member) for member in inner.members(node)]
+        """Return the summary of the node and cluster that the page always displays."""
+        node, store = self.node, internal_api.peer(self.node).store
+        digest = await internal_api.digest(node)
+        members = [member_object(member) for member in internal_api.members(node)]
         for member in members:
-            if member["rtt"] is not None:  # it changes with each probe, by less than matters
+            # Round the RTT, or the jitter of each probe would count as a state change.
+            if member["rtt"] is not None:
                 member["rtt"] = float(f"{member['rtt']:.2g}")
         return {
             "kind": "state",
@@ -170,10 +175,10 @@ class DashboardRoutes(Resource):
         }
 
     @route("GET /v1/dashboard/suspicions", "read")
-    @described(answer=fields(cases=listed(Any)))
+    @described(response=fields(cases=array_of(Any)))
     async def suspicions(self, _: Request) -> Response:
-        """The suspicions of all members that this agent remembers, the latest first, as in
-        `/v1/members/{name}/why`.
+        """List recent suspicions of all members, newest first. The records have the same format as
+        in `/v1/members/{name}/why`.
         """
         cases = [
             {"name": member.name, **case}
@@ -181,21 +186,22 @@ class DashboardRoutes(Resource):
             for case in self.node.why(member.name)
         ]
         cases.sort(key=lambda case: float(case["began_ago"]))
-        return answer({"cases": cases[:CASES]})
+        return json_response({"cases": cases[:MAX_LISTED_SUSPICIONS]})
 
     @route("GET /v1/dashboard/agreement", "read")
-    @described(answer=fields(holding=listed(str), lacking=listed(str)))
+    @described(response=fields(holding=array_of(str), lacking=array_of(str)))
     async def agreement(self, _: Request) -> Response:
-        """Which running members hold all data that this agent has, by their own word of now, and
-        which did not say so within a second.
+        """Check which live members have all of this agent's data. `holding` lists the members that
+        confirm it now, and `lacking` lists the members that did not confirm within a second.
         """
-        context, own = inner.active_peer(self.node).context(), self.node.name
+        context, own = internal_api.active_peer(self.node).context(), self.node.name
         others = [m.name for m in self.node.members() if m.state in ("alive", "suspect")]
-        running = [own, *(name for name in others if name != own)]  # also while it leaves
+        # Include this member even while it is leaving.
+        running = [own, *(name for name in others if name != own)]
         with suppress(SyncTimeout):
-            await self.node.sync(acks=len(running), timeout=AGREE)
-        holding = {own, *inner.peer(self.node).held_by(context)}
-        return answer(
+            await self.node.sync(acks=len(running), timeout=MEMBER_TIMEOUT_SECONDS)
+        holding = {own, *internal_api.peer(self.node).held_by(context)}
+        return json_response(
             {
                 "holding": [name for name in running if name in holding],
                 "lacking": [name for name in running if name not in holding],
@@ -203,36 +209,40 @@ class DashboardRoutes(Resource):
         )
 
     @route("GET /v1/dashboard/coordination", "read")
-    @described(answer=fields(presence=listed(Any), leaders=listed(Any), limits=listed(Any)))
+    @described(response=fields(presence=array_of(Any), leaders=array_of(Any), limits=array_of(Any)))
     async def coordination(self, _: Request) -> Response:
-        """Who is present, who leads, and what is limited: the first of each, by name. Members say
-        which limits they have used, and how often since their start.
+        """List presence topics, leaders and rate limits. Each list is sorted by name and truncated.
+        The rate limit counts are summed over all members, each counting since it started.
         """
-        peer = inner.active_peer(self.node)
+        peer = internal_api.active_peer(self.node)
         topics = sorted(topic for topic in peer.presences.topics() if not topic.startswith("\0"))
         presence = [
-            {"topic": topic, "entries": peer.presences.count(topic)} for topic in topics[:LISTED]
+            {"topic": topic, "entries": peer.presences.count(topic)}
+            for topic in topics[:MAX_LISTED_ITEMS]
         ]
         leaders = []
-        for name in sorted(peer.elections.names())[:LISTED]:
-            leader = inner.leader(self.node, name)
+        for name in sorted(peer.elections.names())[:MAX_LISTED_ITEMS]:
+            leader = internal_api.leader(self.node, name)
             candidates = sorted({*peer.elections.candidates(name)})
             member = None if leader is None else leader[0].name
             leaders.append({"name": name, "member": member, "candidates": candidates})
         limits: dict[tuple[str, int, float], list[int]] = {}
-        async for told in await self.node.query(LIMITS, timeout=AGREE):
-            for name, rate, per, *counts in _limits_in(told.payload):
+        async for reply in await self.node.query(LIMITS, timeout=MEMBER_TIMEOUT_SECONDS):
+            for name, rate, per, *counts in _parse_limits(reply.payload):
                 sums = limits.setdefault((name, rate, per), [0, 0])
                 sums[:] = map(sum, zip(sums, counts, strict=True))
         rows = [
             {"name": name, "rate": rate, "per": per, "admitted": admitted, "refused": refused}
-            for (name, rate, per), (admitted, refused) in sorted(limits.items())[:LISTED]
+            for (name, rate, per), (admitted, refused) in sorted(limits.items())[:MAX_LISTED_ITEMS]
         ]
-        return answer({"presence": presence, "leaders": leaders, "limits": rows})
+        return json_response({"presence": presence, "leaders": leaders, "limits": rows})
 
 
-def _limits_in(payload: object) -> list[list[Any]]:
-    """What a member says of its limits; a later release may say it otherwise."""
+def _parse_limits(payload: object) -> list[list[Any]]:
+    """Return the well-formed rows of a member's rate limit report.
+
+    Other rows are skipped, because a later release may use a different format.
+    """
     kinds = [(str,), (int,), (int, float), (int,), (int,)]
     return [
         row
@@ -243,27 +253,29 @@ def _limits_in(payload: object) -> list[list[Any]]:
     ]
 
 
-def _file(name: str, request: Request) -> Response:
-    """A file of the page, or 304 if the browser has it."""
+def _file_response(name: str, request: Request) -> Response:
+    """Return the static file `name`, or a 304 if the browser's copy is current."""
     content = FILES.get(name)
     if content is None:
         raise Problem(404, f"the dashboard has no file {name!r}")
-    headers = HEADERS | {"ETag": f'"{sha256(content).hexdigest()[:16]}"'}
+    headers = FILE_HEADERS | {"ETag": f'"{sha256(content).hexdigest()[:16]}"'}
     if request.headers.get("if-none-match", "").removeprefix("W/") == headers["ETag"]:
         return Response(status_code=304, headers=headers)
-    return Response(content, headers=headers | {"Content-Type": MEDIA[Path(name).suffix]})
+    return Response(content, headers=headers | {"Content-Type": MEDIA_TYPES[Path(name).suffix]})
 
 
 def _with_cookie(request: Request, token: str) -> Response:
-    """Set the cookie with a token, or remove it if there is none. It is sent to the paths beside
-    that of the login, and only over TLS if the page came so: a proxy may speak that.
+    """Return a response that stores `token` in a cookie, or deletes the cookie if `token` is empty.
+
+    The cookie has no ``Path``, so it applies to the siblings of the login path. ``Secure`` depends
+    on the page's origin instead of this connection, because a proxy may terminate TLS.
     """
     name = cookie_name(request.headers)
-    response = answer({"cookie": name})
+    response = json_response({"cookie": name})
     response.set_cookie(
         name,
         token,
-        max_age=COOKIE_SECONDS if token else 0,
+        max_age=COOKIE_MAX_AGE_SECONDS if token else 0,
         path=None,
         secure=request.headers.get("origin", "").startswith("https:"),
         httponly=True,
@@ -273,58 +285,60 @@ def _with_cookie(request: Request, token: str) -> Response:
 
 
 ROWS = 100
-"""The rows of a page."""
+"""Maximum number of rows per page."""
 
 SHOWN = 200
-"""The characters of a value that a row has."""
+"""Maximum length of the value preview in a row, in characters."""
 
-WHOLE = 1_000_000
-"""The characters of a value that are sent when it is asked for alone: more would stop a browser."""
+MAX_VALUE_CHARS = 1_000_000
+"""Maximum length of a value that is requested by itself. More would freeze the browser."""
 
 SEARCH_SECONDS = 2.0
-"""Seconds of looking for rows with a text. The next page goes on from there."""
+"""Time limit for the search behind one page. The next page resumes where the search stopped."""
 
 
 class Row(NamedTuple):
-    """A name, an entry or an element."""
+    """One row of the data browser: a named value, a map entry or a set element."""
 
     start: bytes
-    """The key in the store with which it begins."""
+    """The store key at which the row starts, which also serves as the pagination cursor."""
     label: str
-    """What a reader may look for."""
+    """The string that searches match against."""
     content: Callable[[], dict[str, Any]]
-    """What a page says of it; `KeyError` when it is gone."""
+    """Builds the row's JSON. Raises `KeyError` if the entry has been deleted."""
 
 
 class BrowsingRoutes(Resource):
-    """The data of a node, page by page, for a reader who looks around in it.
+    """Paginated routes for the dashboard's data browser.
 
-    A map may have a million entries, and an entry a mebibyte. So a page has `ROWS` rows with the
-    beginning of each value, and tells where the next one begins. Values are texts with the JSON
-    that this agent writes, because a browser would round large numbers.
+    A map can have a million entries, and an entry can be a mebibyte. So a page has at most `ROWS`
+    rows, each with a truncated value, and a cursor for the next page. Values are sent as strings
+    that contain JSON, because the browser's JSON parser would round large numbers.
 
-    A *place* stands for a value, also for one within a map of values. It is what all keys of that
-    value in the store begin with; the empty place has all names.
+    A *place* identifies a value, including a value nested in an ormap. It is the prefix that all
+    store keys of the value share. The empty place is the root, which contains all names.
     """
 
     @route("GET /v1/dashboard/data", "read")
     @described(
         query=dict.fromkeys(("place", "name", "type", "start", "find"), str),
-        answer=fields("type", "text", entries=COUNT, type=str, text=str),
+        response=fields("type", "text", entries=COUNT, type=str, text=str),
     )
     async def data(self, request: Request) -> Response:
-        """What is at a ``?place=``, from the row `start` on, of the rows that contain `find`.
+        """Browse the data at ``?place=``. The page begins at the row `start` and includes only rows
+        that contain `find`.
 
-        A `name` there and its `type` stand for a place too, before anything is there. What is there
-        under that name is found whatever its type. The answer has the number of all `entries`, and
-        for a value its `type` and the `path` to it. Then either the `text` of a single value, or
-        `rows` and where the `next` page begins, null after the last.
+        `name` and `type` select a child of the place, which need not exist yet. If a value with
+        this name exists, it is used regardless of `type`. The response has the total number of
+        `entries` and, except at the root, the `type` and `path` of the value. It also has either
+        the `text` of a single value, or `rows` and the cursor of the `next` page, which is null on
+        the last page.
         """
-        store = await self._sorted()
+        store = await self._sorted_store()
         place = _place(request, store)
-        value, start = _opened(store, place), _bytes(request, "start") or place
+        value, start = _open_value(store, place), _query_key(request, "start") or place
         if not start.startswith(place):
-            raise Problem(400, "start: no row of this place begins there")
+            raise Problem(400, "invalid start: the cursor does not belong to this place")
         content: dict[str, Any] = {"entries": _count(store, place)}
         if value is not None:
             content |= {"type": value.NAME, "path": _path(place)}
@@ -332,162 +346,165 @@ class BrowsingRoutes(Resource):
             content["rights"] = str(value.rights)
         rows = _rows(store, place, value, start)
         if rows is None:
-            assert value is not None, "the empty place has rows"
-            return answer(content | _cut(to_json(plain(value.value)), WHOLE))
-        return answer(content | await _page(rows, request.query_params.get("find", "")))
+            assert value is not None, "the root always has rows"
+            return json_response(content | _truncate(to_json(plain(value.value)), MAX_VALUE_CHARS))
+        return json_response(content | await _page(rows, request.query_params.get("find", "")))
 
     @route("GET /v1/dashboard/text", "read")
     @described(
-        query={"place": str, "start": str}, needs=("place", "start"), answer=fields(text=str)
+        query={"place": str, "start": str}, required=("place", "start"), response=fields(text=str)
     )
     async def text(self, request: Request) -> Response:
-        """The `text` of the one row that begins at `start`, or its beginning, which is `cut_from` a
-        longer one. 404 when it is gone.
+        """Get the value of the map entry at `start`. If `text` is truncated, `cut_from` is its full
+        length. Returns 404 if the entry no longer exists.
         """
-        store, place = await self._sorted(), _bytes(request, "place")
-        value, start = _opened(store, place), _bytes(request, "start")
+        store, place = await self._sorted_store(), _query_key(request, "place")
+        value, start = _open_value(store, place), _query_key(request, "start")
         if isinstance(value, LWWMap) and start.startswith(place):
             with suppress(KeyError, CrdtError):
                 found = value[decode_key(start[len(place) :])]
-                return answer(_cut(to_json(plain(found)), WHOLE))
-        raise Problem(404, "the entry is gone")
+                return json_response(_truncate(to_json(plain(found)), MAX_VALUE_CHARS))
+        raise Problem(404, "the entry no longer exists")
 
-    async def _sorted(self) -> Store:
-        """The store, when few keys are left to sort."""
-        await inner.sort(self.node)
-        return inner.peer(self.node).store
+    async def _sorted_store(self) -> Store:
+        """Bring the key index up to date without blocking other tasks, and return the store."""
+        await internal_api.sort(self.node)
+        return internal_api.peer(self.node).store
 
 
 async def _page(rows: Iterator[Row], find: str) -> dict[str, Any]:
-    """The first rows that contain a text. Other tasks run in between."""
+    """Return one page of the `rows` whose label contains `find`, yielding to other tasks."""
     wanted, found = find.casefold(), list[dict[str, Any]]()
-    began = pause = time.monotonic()
+    started = last_checkpoint = time.monotonic()
     for row in rows:
         now = time.monotonic()
-        if len(found) == ROWS or now - began > SEARCH_SECONDS:
-            return {"rows": found, "next": _text(row.start)}
+        if len(found) == ROWS or now - started > SEARCH_SECONDS:
+            return {"rows": found, "next": _encode_query_key(row.start)}
         if wanted in row.label.casefold():
             with suppress(KeyError):
                 found.append(row.content())
-        if now - pause > SLICE_SECONDS:
+        if now - last_checkpoint > SLICE_SECONDS:
             await trio.lowlevel.checkpoint()
-            pause = time.monotonic()
+            last_checkpoint = time.monotonic()
     return {"rows": found, "next": None}
 
 
 def _place(request: Request, store: Store) -> bytes:
-    """The place that a request is for."""
-    around = _bytes(request, "place")
+    """Return the place that the `place`, `name` and `type` query parameters select."""
+    parent = _query_key(request, "place")
     name, wanted = (request.query_params.get(key) for key in ("name", "type"))
     kind = next((kind for kind in TYPES.values() if wanted == kind.NAME), None)
     if name is None or kind is None:
-        return around
-    with refusals():
-        places = [section(around, name, each) for each in (kind, *TYPES.values())]
+        return parent
+    with translate_errors():
+        places = [section(parent, name, each) for each in (kind, *TYPES.values())]
     return next((place for place in places if store.order.count(place)), places[0])
 
 
 def _path(place: bytes) -> list[dict[str, Any]]:
-    """The keys on the way to a value, each with its place."""
+    """Return the keys that lead from the root to `place`, each with its own place."""
     steps = [(decode_key(step.name), place[: step.end]) for step in walk(place, TYPES)]
     return [
-        {"key": plain_key(key), "is_text": isinstance(key, str), "place": _text(within)}
+        {"key": plain_key(key), "is_text": isinstance(key, str), "place": _encode_query_key(within)}
         for key, within in steps
     ]
 
 
-def _opened(store: Store, place: bytes) -> Replicated | None:
-    """The value at a place; None for the empty one. `Problem` when it stands for none."""
+def _open_value(store: Store, place: bytes) -> Replicated | None:
+    """Return the value at `place` (None for the root), or raise a 400 `Problem`."""
     if not place:
         return None
     try:
         *_, last = walk(place, TYPES)
         if last.end != len(place):
-            raise CrdtError("it goes on")
+            raise CrdtError("unexpected bytes after the last key")
     except (CrdtError, ValueError):
-        raise Problem(400, "place: this stands for no value") from None
+        raise Problem(400, "invalid place: it does not identify a value") from None
     kind = last.kind.KIND
     value: Replicated = TYPES[kind].over(store, place, (kind, len(place)))
     return value
 
 
 def _count(store: Store, place: bytes) -> int:
-    """The number of entries at a place, without those that are for no user."""
-    own = 0 if place else store.order.count(escape(encode_key(INTERNAL)))
-    return store.order.count(place) - own
+    """Return the number of entries at `place`, excluding coterie's internal entries."""
+    internal = 0 if place else store.order.count(escape(encode_key(INTERNAL)))
+    return store.order.count(place) - internal
 
 
 def _rows(
     store: Store, place: bytes, value: Replicated | None, start: bytes
 ) -> Iterator[Row] | None:
-    """The rows at a place, in order; None for a single value."""
+    """Return the rows at `place` in key order, or None if the value is not a collection."""
     match value:
         case None | ORMap():
-            return _values(store, place, start)
+            return _value_rows(store, place, start)
         case ORSet():
-            return (_element(key, place) for key in store.order.walk(start, after_prefix(place)))
+            return (
+                _element_row(key, place) for key in store.order.walk(start, after_prefix(place))
+            )
         case LWWMap():
             keys = store.order.walk(start, after_prefix(place))
-            return (_entry(key, place, value) for key in keys)
+            return (_entry_row(key, place, value) for key in keys)
         case MVRegister():
             texts = (to_json(plain(each)) for each in value.value)
-            return (Row(b"", text, partial(_cut, text, WHOLE)) for text in texts)
+            return (Row(b"", text, partial(_truncate, text, MAX_VALUE_CHARS)) for text in texts)
     return None
 
 
-def _values(store: Store, place: bytes, start: bytes) -> Iterator[Row]:
-    """The values directly within a place. A name comes twice if it was created concurrently with
-    two types.
+def _value_rows(store: Store, place: bytes, start: bytes) -> Iterator[Row]:
+    """Yield a row for each value directly under `place`.
+
+    A name appears twice if it was created concurrently with two different types.
     """
-    at: bytes | None = start
-    while at is not None and (key := store.order.first(at, place)) is not None:
+    cursor: bytes | None = start
+    while cursor is not None and (key := store.order.first(cursor, place)) is not None:
         name, end = split(key, len(place))
         label, within = plain_key(decode_key(name)), key[: end + 1]
         if place or not label.startswith(INTERNAL):
-            yield Row(within, label, partial(_value, store, label, within))
-        at = after_prefix(within)
+            yield Row(within, label, partial(_value_content, store, label, within))
+        cursor = after_prefix(within)
 
 
-def _value(store: Store, label: str, place: bytes) -> dict[str, Any]:
-    value = _opened(store, place)
-    assert value is not None, "only the empty place has no value"
-    content = {"key": label, "place": _text(place), "type": value.NAME}
+def _value_content(store: Store, label: str, place: bytes) -> dict[str, Any]:
+    value = _open_value(store, place)
+    assert value is not None, "only the root has no value"
+    content = {"key": label, "place": _encode_query_key(place), "type": value.NAME}
     if isinstance(value, ORMap | ORSet | LWWMap):
         return content | {"entries": _count(store, place)}
-    return content | _cut(to_json(plain(value.value)), SHOWN)
+    return content | _truncate(to_json(plain(value.value)), SHOWN)
 
 
-def _element(key: bytes, place: bytes) -> Row:
+def _element_row(key: bytes, place: bytes) -> Row:
     element = key_to_element(key[len(place) :])
     is_text = isinstance(element, str)
     label = str(element) if is_text else to_json(plain(element))
     return Row(key, label, lambda: {"key": label, "is_text": is_text})
 
 
-def _entry(key: bytes, place: bytes, entries: LWWMap) -> Row:
+def _entry_row(key: bytes, place: bytes, entries: LWWMap) -> Row:
     name = decode_key(key[len(place) :])
     label = plain_key(name)
 
     def content() -> dict[str, Any]:
-        known = {"key": label, "start": _text(key), "is_text": isinstance(name, str)}
-        return known | _cut(to_json(plain(entries[name])), SHOWN)
+        known = {"key": label, "start": _encode_query_key(key), "is_text": isinstance(name, str)}
+        return known | _truncate(to_json(plain(entries[name])), SHOWN)
 
     return Row(key, label, content)
 
 
-def _cut(text: str, most: int) -> dict[str, Any]:
-    """A text, or its beginning; and then the size of the whole."""
-    return {"text": text[:most]} | ({"cut_from": len(text)} if len(text) > most else {})
+def _truncate(text: str, max_chars: int) -> dict[str, Any]:
+    """Return `text` cut to `max_chars`, with the original length in `cut_from` if it was cut."""
+    return {"text": text[:max_chars]} | ({"cut_from": len(text)} if len(text) > max_chars else {})
 
 
-def _bytes(request: Request, name: str) -> bytes:
-    """A key of the store in the query."""
+def _query_key(request: Request, name: str) -> bytes:
+    """Decode the store key in the query parameter `name`."""
     try:
         return urlsafe_b64decode(request.query_params.get(name, "").encode("ascii"))
     except ValueError:
-        raise Problem(400, f"{name}: this is none that the agent has given") from None
+        raise Problem(400, f"{name} must be a value returned by the agent") from None
 
 
-def _text(key: bytes) -> str:
-    """A key of the store for the query."""
+def _encode_query_key(key: bytes) -> str:
+    """Encode a store key for use as a query parameter."""
     return urlsafe_b64encode(key).decode("ascii")

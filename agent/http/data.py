@@ -1,4 +1,4 @@
-"""The replicated data over HTTP: names, erasing, comparing, backups, the routes of each type."""
+"""Routes for erasure, verification, backup and restore, and assembly of the per-type routes."""
 
 from __future__ import annotations
 
@@ -15,46 +15,46 @@ from starlette.responses import Response
 from coterie.agent.http.entries import MapRoutes, OrMapRoutes, SetRoutes
 from coterie.agent.http.operations import TYPES
 from coterie.agent.http.requests.bodies import (
-    BODY_SECONDS,
-    Stream,
-    answer,
-    duration,
-    flag,
-    read_described,
+    BODY_TIMEOUT_SECONDS,
+    StreamResponse,
+    json_response,
+    query_duration,
+    query_flag,
+    read_validated,
 )
-from coterie.agent.http.requests.idempotency import CarriedOut
-from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.idempotency import IdempotencyCache
+from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, RouteFor, route
 from coterie.agent.http.requests.schemas import (
     COUNT,
-    TIME,
+    DURATION,
+    array_of,
     described,
     fields,
-    listed,
     mapping,
-    only,
+    only_fields,
 )
 from coterie.agent.http.values import TypeRoutes, Values
 from coterie.agent.http.watching import WatchRoutes
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.errors import BackupError
 from coterie.node.node import Node
 from coterie.node.storage.backup import TRUSTING
 
-OWN = {"set": SetRoutes, "map": MapRoutes, "ormap": OrMapRoutes}
-"""The handlers for types whose values have entries."""
+COLLECTION_ROUTES = {"set": SetRoutes, "map": MapRoutes, "ormap": OrMapRoutes}
+"""Handler classes for collection types. All other types use `TypeRoutes`."""
 
-UPKEEP_TIMEOUT = 60.0
-"""Seconds for all members to compare their data, or to confirm that nothing is left."""
+MAINTENANCE_TIMEOUT_SECONDS = 60.0
+"""Default time for all members to complete a verification or confirm an erasure."""
 
 
 class DataRoutes(Resource):
-    def __init__(self, node: Node, carried_out: CarriedOut) -> None:
+    def __init__(self, node: Node, idempotency_cache: IdempotencyCache) -> None:
         super().__init__(node)
-        self.values = Values(node, carried_out)
+        self.values = Values(node, idempotency_cache)
 
     def routes(self) -> list[RouteFor]:
-        types = [OWN.get(name, TypeRoutes)(self.values, name) for name in TYPES]
+        types = [COLLECTION_ROUTES.get(name, TypeRoutes)(self.values, name) for name in TYPES]
         return [
             *super().routes(),
             *self.values.routes(),
@@ -64,45 +64,48 @@ class DataRoutes(Resource):
 
     @route("POST /v1/erase", "admin")
     @described(
-        query={"timeout": TIME},
-        body=only("key", "prefix", name=str, key={"type": ["string", "null"]}, prefix=bool),
-        answer=fields(complete=bool, waiting=listed(str)),
+        query={"timeout": DURATION},
+        body=only_fields("key", "prefix", name=str, key={"type": ["string", "null"]}, prefix=bool),
+        response=fields(complete=bool, waiting=array_of(str)),
     )
     async def erase(self, request: Request) -> Response:
-        """Remove data from the memories, logs and disks of all members. Answers when nothing is
-        left anywhere, or at the ``timeout`` with the members that have not confirmed it.
+        """Erase data from the memory, logs and disks of all members. Responds when every member has
+        confirmed the erasure, or after ``?timeout=`` with the unconfirmed members in `waiting`.
         """
-        body = await read_described(request)
+        body = await read_validated(request)
         key, prefix = body.get("key"), body.get("prefix", False)
-        timeout = duration(request, "timeout", UPKEEP_TIMEOUT)
-        await inner.sort(self.node)
-        with refusals():
-            done = await self.node.erase(body["name"], key, prefix=prefix, timeout=timeout)
-        return answer({"complete": done.complete, "waiting": list(done.waiting)})
+        timeout = query_duration(request, "timeout", MAINTENANCE_TIMEOUT_SECONDS)
+        await internal_api.sort(self.node)
+        with translate_errors():
+            result = await self.node.erase(body["name"], key, prefix=prefix, timeout=timeout)
+        return json_response({"complete": result.complete, "waiting": list(result.waiting)})
 
     @route("POST /v1/verify", "admin")
     @described(
-        query={"timeout": TIME}, answer=fields(repaired=mapping({"type": ["integer", "null"]}))
+        query={"timeout": DURATION},
+        response=fields(repaired=mapping({"type": ["integer", "null"]})),
     )
     async def verify(self, request: Request) -> Response:
-        """Compare all data with each running member, and repair what differs."""
-        await inner.sort(self.node)
-        timeout = duration(request, "timeout", UPKEEP_TIMEOUT)
-        return answer({"repaired": await self.node.verify(timeout=timeout)})
+        """Compare all data with every live member and repair any differences."""
+        await internal_api.sort(self.node)
+        timeout = query_duration(request, "timeout", MAINTENANCE_TIMEOUT_SECONDS)
+        return json_response({"repaired": await self.node.verify(timeout=timeout)})
 
 
 class BackupRoutes(Resource):
-    """Backups: the contents of a file, in both directions.
+    """Routes that download and upload backup files.
 
-    The file of a restore may be large. So it goes to a temporary file, which is read to its end
-    before anything changes.
+    An upload can be large, so it is spooled to a temporary file. The file is read to the end before
+    any data changes.
     """
 
     @route("GET /v1/backup", "admin")
-    @described(media="application/octet-stream")
+    @described(media_type="application/octet-stream")
     async def backup(self, _: Request) -> Response:
-        """All data, as it is at one moment. The answer begins when that is known."""
-        blocks = inner.backup(self.node)
+        """Download a point-in-time backup of all data. The response starts once the snapshot has
+        been taken.
+        """
+        blocks = internal_api.backup(self.node)
         first = await anext(blocks)
 
         async def contents() -> AsyncGenerator[bytes, None]:
@@ -111,45 +114,46 @@ class BackupRoutes(Resource):
                 async for block in blocks:
                     yield block
 
-        return Stream(contents(), "application/octet-stream")
+        return StreamResponse(contents(), "application/octet-stream")
 
     @route("POST /v1/restore", "admin")
     @described(
         query={"undelete": bool, "take_rights": bool},
         body={},
-        takes="application/octet-stream",
-        answer=fields("left_out", "remedy", undeleted=COUNT, left_out=COUNT, remedy=str),
+        body_media_type="application/octet-stream",
+        response=fields("left_out", "remedy", undeleted=COUNT, left_out=COUNT, remedy=str),
     )
     async def restore(self, request: Request) -> Response:
-        """Merge a backup, and answer when this agent has all of it. Values that would be unpickled
-        are left out and counted, unless a member with the same secret made the file.
+        """Merge a backup into the data. Responds when this agent has applied the entire backup.
+        Values that would be unpickled are skipped and counted in `left_out`, unless the backup was
+        made by a member with the same secret.
         """
-        undelete, take_rights = flag(request, "undelete"), flag(request, "take_rights")
+        undelete, take_rights = query_flag(request, "undelete"), query_flag(request, "take_rights")
         with tempfile.TemporaryFile() as file:
             try:
-                await _receive(request, file)
+                await _spool_body(request, file)
             except OSError as error:
-                raise Problem(507, f"the agent cannot keep the file: {error.strerror}") from None
+                raise Problem(507, f"cannot store the uploaded file: {error.strerror}") from None
             try:
-                done = await inner.restore(
+                result = await internal_api.restore(
                     self.node, file, undelete=undelete, take_rights=take_rights
                 )
             except BackupError as error:
                 raise Problem(422, str(error)) from None
-        skipped = {"left_out": done.left_out, "remedy": TRUSTING} if done.left_out else {}
-        return answer({"undeleted": done.written, **skipped})
+        skipped = {"left_out": result.left_out, "remedy": TRUSTING} if result.left_out else {}
+        return json_response({"undeleted": result.written, **skipped})
 
 
-async def _receive(request: Request, file: BinaryIO) -> None:
-    """Write the body of a request to a file. It may take any time, as long as something arrives."""
+async def _spool_body(request: Request, file: BinaryIO) -> None:
+    """Write the request body to `file`. The timeout applies to each chunk, not to the upload."""
     in_thread = partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1))
     try:
-        with trio.fail_after(BODY_SECONDS) as scope:
+        with trio.fail_after(BODY_TIMEOUT_SECONDS) as scope:
             async for chunk in request.stream():
                 await in_thread(file.write, chunk)
-                scope.deadline = trio.current_time() + BODY_SECONDS
+                scope.deadline = trio.current_time() + BODY_TIMEOUT_SECONDS
             await in_thread(file.flush)
     except trio.TooSlowError:
-        raise Problem(408, f"nothing of the body came for {BODY_SECONDS:g} s") from None
+        raise Problem(408, f"the request body stalled for {BODY_TIMEOUT_SECONDS:g} s") from None
     except ClientDisconnect:
-        raise Problem(400, "the body ends early") from None
+        raise Problem(400, "the request body is truncated") from None

@@ -1,5 +1,7 @@
-"""The types whose values have entries, over HTTP: sets, maps, and maps of replicated values. Each
-entry has a path of its own. The elements of sets are texts there; an embedded node can add others.
+"""Routes for the collection types: sets, maps and ormaps (maps of replicated values).
+
+Every element or entry has its own path. Set elements written over HTTP are always strings, but an
+embedded node can add elements of other types.
 """
 
 from __future__ import annotations
@@ -13,27 +15,27 @@ from typing import Any, TypeVar
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.operations import CHANGES, DEPTH_MAX
+from coterie.agent.http.operations import CHANGES, MAX_PATH_DEPTH
 from coterie.agent.http.requests.bodies import (
-    answer,
-    checked,
-    long_answer,
-    number,
+    collection_response,
+    json_response,
+    jsonable,
+    parse_int,
     plain,
     plain_key,
     read_json,
-    shown,
+    validate,
 )
-from coterie.agent.http.requests.idempotency import tagged
-from coterie.agent.http.requests.problems import Problem, refusals
-from coterie.agent.http.requests.routing import check_is_whole
+from coterie.agent.http.requests.idempotency import with_etag
+from coterie.agent.http.requests.problems import Problem, translate_errors
+from coterie.agent.http.requests.routing import reject_ambiguous_dot_path
 from coterie.agent.http.values import (
-    ENTRIES_AT_ONCE,
+    ENTRIES_PER_SLICE,
     TypeRoutes,
-    check_all,
-    check_stays,
-    steps,
-    ttl,
+    query_ttl,
+    reject_ttl,
+    sliced_changes,
+    validate_all,
 )
 from coterie.crdt import CrdtError, LWWMap, ORMap, ORSet, Replicated
 from coterie.crdt.keys import encode_key
@@ -43,136 +45,146 @@ T = TypeVar("T")
 
 
 class EntryRoutes(TypeRoutes):
-    """What sets and maps of plain values have in common."""
+    """Shared logic for reading and writing a single element of a set or entry of a map."""
 
-    def _found(self, value: Any, entry: str) -> Response:
-        """What a client gets for an entry."""
+    def _entry_response(self, value: Any, entry: str) -> Response:
+        """Return the representation of `entry` in `value`, or raise a 404 `Problem`."""
         if entry not in value:
-            raise Problem(404, self._absent(entry))
-        return answer({"value": plain(value[entry]) if self.kind is LWWMap else entry})
+            raise Problem(404, self._not_found_detail(entry))
+        return json_response({"value": plain(value[entry]) if self.kind is LWWMap else entry})
 
-    def _absent(self, entry: str) -> str:
+    def _not_found_detail(self, entry: str) -> str:
         return f"{entry!r} is not in the {'map' if self.kind is LWWMap else 'set'}"
 
     async def read_entry(self, request: Request) -> Response:
-        """The entry that the path names, 404 if it is absent."""
+        """Return the entry named in the path, with an ETag."""
         _, entry = request.path_params.values()
-        return tagged(request, self._found(self.open(request), entry))
+        return with_etag(request, self._entry_response(self.open(request), entry))
 
     async def write_entry(
         self,
         request: Request,
         change: Callable[[Any, str], object],
-        answered: Callable[[Any], Response],
+        render_result: Callable[[Any], Response],
     ) -> Response:
-        """Change the entry that the path names."""
+        """Apply `change` to the entry named in the path, and respond with `render_result`."""
         value, (_, entry) = self.open(request), request.path_params.values()
         return await self.values.write(
             request,
             [partial(change, value, entry)],
-            whole=partial(answered, value),
-            read=partial(self._found, value, entry),
-            absent=self._absent(entry),
+            respond=partial(render_result, value),
+            read=partial(self._entry_response, value, entry),
+            not_found=self._not_found_detail(entry),
         )
 
 
 class SetRoutes(EntryRoutes):
-    def shown(self, value: ORSet) -> Response:
-        """All elements."""
-        return long_answer(map(plain, value.walk()), list)
+    def render(self, value: ORSet) -> Response:
+        return collection_response(map(plain, value.walk()), list)
 
     async def update(self, request: Request) -> Response:
-        """Add every text of the list in the body."""
-        elements, body, time = self.open(request), await read_json(request), ttl(request)
+        """Add every string in the body's list to the set."""
+        elements, body, ttl_seconds = (
+            self.open(request),
+            await read_json(request),
+            query_ttl(request),
+        )
         if not (isinstance(body, list) and all(isinstance(element, str) for element in body)):
-            raise Problem(400, "the body has to be a list of texts")
-        with refusals():
-            await check_all(body, element_to_key)
-        changes = steps(body, lambda part: [elements.add(element, ttl=time) for element in part])
+            raise Problem(400, "the body must be a list of strings")
+        with translate_errors():
+            await validate_all(body, element_to_key)
+        changes = sliced_changes(
+            body, lambda part: [elements.add(element, ttl=ttl_seconds) for element in part]
+        )
         return await self.values.write(
-            request, changes, lambda: {"updated": len(body)}, read=lambda: self.shown(elements)
+            request, changes, lambda: {"updated": len(body)}, read=lambda: self.render(elements)
         )
 
     async def clear(self, request: Request) -> Response:
-        """Remove every element that this member has seen; the answer has the set after that."""
-        return await self.emptied(request, ORSet.walk, ORSet.remove)
+        """Remove every element that this member has seen. Returns the resulting set."""
+        return await self.remove_all(request, ORSet.walk, ORSet.remove)
 
     async def has(self, request: Request) -> Response:
-        """The element, if it is in the set; else 404."""
+        """Check whether an element is in the set. Returns the element, or 404 if it is absent."""
         return await self.read_entry(request)
 
     async def add(self, request: Request) -> Response:
-        """Add one element; the answer has the whole set."""
-        return await self.write_entry(request, partial(ORSet.add, ttl=ttl(request)), self.shown)
+        """Add an element. Returns the entire set."""
+        return await self.write_entry(
+            request, partial(ORSet.add, ttl=query_ttl(request)), self.render
+        )
 
     async def remove(self, request: Request) -> Response:
-        """Remove one element, 404 if it is absent; the answer has the rest."""
-        return await self.write_entry(request, ORSet.remove, self.shown)
+        """Remove an element. Returns the remaining elements, or 404 if the element is absent."""
+        return await self.write_entry(request, ORSet.remove, self.render)
 
 
 class MapRoutes(EntryRoutes):
-    def shown(self, value: LWWMap) -> Response:
-        """All entries."""
-        return _shown(value.walk())
+    def render(self, value: LWWMap) -> Response:
+        return _map_response(value.walk())
 
     async def get(self, request: Request) -> Response:
-        """The map, or the part that ``prefix``, ``start``, ``stop`` and ``limit`` select."""
+        """Get a map's entries. ``prefix``, ``start``, ``stop`` and ``limit`` select a range."""
         entries, query = self.open(request), request.query_params
         text = query.get("limit")
-        wrong = f"limit: {text!r} is not a number of entries"
-        limit = None if text is None else number(text, wrong)
-        with refusals():
+        error_message = f"limit must be a non-negative integer, got {text!r}"
+        limit = None if text is None else parse_int(text, error_message)
+        with translate_errors():
             found = selected(
                 entries, query.get("prefix", ""), query.get("start"), query.get("stop")
             )
-            return tagged(request, _shown(islice(found, limit)))
+            return with_etag(request, _map_response(islice(found, limit)))
 
     async def update(self, request: Request) -> Response:
-        """Put every pair of the object in the body, up to 200 of them as one change."""
+        """Put every entry of the body's object. An update of up to 200 entries is atomic."""
         entries, body = self.open(request), await read_json(request)
-        time = ttl(request)
-        check_is_whole(request, self.values.node.map)
+        ttl_seconds = query_ttl(request)
+        reject_ambiguous_dot_path(request, self.values.node.map)
         if not isinstance(body, dict):
-            raise Problem(400, "the body has to be an object of keys and values")
-        if len(body) > ENTRIES_AT_ONCE:
-            with refusals():
-                await check_all(
+            raise Problem(400, "the body must be an object of keys and values")
+        if len(body) > ENTRIES_PER_SLICE:
+            with translate_errors():
+                await validate_all(
                     body.items(), lambda pair: (encode_key(pair[0]), normalise(pair[1]))
                 )
-        changes = steps(body.items(), lambda part: entries.update(dict(part), ttl=time))
+        changes = sliced_changes(
+            body.items(), lambda part: entries.update(dict(part), ttl=ttl_seconds)
+        )
         return await self.values.write(
-            request, changes, lambda: {"updated": len(body)}, read=lambda: self.shown(entries)
+            request, changes, lambda: {"updated": len(body)}, read=lambda: self.render(entries)
         )
 
     async def clear(self, request: Request) -> Response:
-        """Delete every entry that this member has seen; the answer has the map after that."""
-        return await self.emptied(
+        """Delete every entry that this member has seen. Returns the resulting map."""
+        return await self.remove_all(
             request, lambda entries: (key for key, _ in entries.walk()), LWWMap.delete
         )
 
     async def get_key(self, request: Request) -> Response:
-        """The value of one key, 404 if it is absent."""
+        """Get the value of a key. Returns 404 if the key is absent."""
         return await self.read_entry(request)
 
     async def put(self, request: Request) -> Response:
-        """Put the body, a bare JSON value, under a key."""
+        """Set the value of a key. The body is the JSON value itself."""
         value = await read_json(request)
-        change = partial(LWWMap.put, value=value, ttl=ttl(request))
-        return await self.write_entry(request, change, lambda _: answer({"value": value}))
+        change = partial(LWWMap.put, value=value, ttl=query_ttl(request))
+        return await self.write_entry(request, change, lambda _: json_response({"value": value}))
 
     async def delete(self, request: Request) -> Response:
-        """Delete a key, 404 if it is absent."""
-        return await self.write_entry(request, LWWMap.delete, lambda _: answer({"value": None}))
+        """Delete a key. Returns 404 if the key is absent."""
+        return await self.write_entry(
+            request, LWWMap.delete, lambda _: json_response({"value": None})
+        )
 
 
-def _shown(pairs: Iterable[tuple[str | bytes, Any]]) -> Response:
-    return long_answer(((plain_key(key), plain(value)) for key, value in pairs), dict)
+def _map_response(items: Iterable[tuple[str | bytes, Any]]) -> Response:
+    return collection_response(((plain_key(key), plain(value)) for key, value in items), dict)
 
 
 def selected(
     entries: LWWMap, prefix: str, start: str | None, stop: str | None
 ) -> Iterator[tuple[str | bytes, Any]]:
-    """The entries between start and stop, of those with the prefix."""
+    """Return the entries whose keys start with `prefix` and lie in the range [`start`, `stop`)."""
     found = entries.walk(max(prefix, start or "") or None, stop)
     if not prefix:
         return found
@@ -180,99 +192,103 @@ def selected(
 
 
 class OrMapRoutes(TypeRoutes):
-    """Maps of replicated values, to any depth.
+    """Routes for ormaps, which can be nested to any depth.
 
-    They are read by path, and changed by a list of changes, which happen as one. Each change has
-    the keys that lead to its value, and one field that says what happens there, and with it the
-    type.
+    Clients read a nested value by its path, and write with a list of changes that is applied
+    atomically. Each change has a `path` of keys and one more field, which names the operation and
+    thereby implies the type of the value.
     """
 
-    def shown(self, value: ORMap) -> Response:
-        """All values."""
-        return long_answer(pairs(value), dict)
+    def render(self, value: ORMap) -> Response:
+        return collection_response(ormap_items(value), dict)
 
     async def get_part(self, request: Request) -> Response:
-        """The value under the keys in the path, one after the other, and its type; 404 when there
-        is none.
+        """Get a nested value and its type. Each path segment is one key. Returns 404 if there is no
+        value at the path.
         """
-        return tagged(
-            request, _part(self.open(request), _checked_path(request.path_params["path"]))
+        return with_etag(
+            request,
+            _nested_response(self.open(request), _validate_path(request.path_params["path"])),
         )
 
     async def change(self, request: Request) -> Response:
-        """Make a change, or a list of them as one: ``{"path": [key, …], "increment": 2}``. Others
-        than ``increment`` are ``reset``, ``flag``, ``register``, ``mvregister``, ``add``,
-        ``remove`` and ``delete``.
+        """Apply a change, or a list of changes atomically. A change looks like ``{"path": [key, …],
+        "increment": 2}``. The other operations are ``reset``, ``flag``, ``register``,
+        ``mvregister``, ``add``, ``remove`` and ``delete``.
         """
-        check_stays(request)
+        reject_ttl(request)
         entries, body = self.open(request), await read_json(request)
-        changes = [_parsed(each) for each in (body if isinstance(body, list) else [body])]
+        changes = [_parse_change(each) for each in (body if isinstance(body, list) else [body])]
 
-        def make_all() -> None:
+        def apply_all() -> None:
             with self.values.node.batch():
                 for change in changes:
                     change(entries)
 
         return await self.values.write(
             request,
-            [make_all],
+            [apply_all],
             lambda: {"updated": len(changes)},
-            read=lambda: self.shown(entries),
+            read=lambda: self.render(entries),
         )
 
     async def clear(self, request: Request) -> Response:
-        """Delete everything that this member has seen; the answer has the map after that."""
-        return await self.emptied(request, iter, ORMap.delete)
+        """Delete every value that this member has seen. Returns the resulting map."""
+        return await self.remove_all(request, iter, ORMap.delete)
 
     async def delete(self, request: Request) -> Response:
-        """Delete everything under the keys in the path that this member has seen, 404 when there
-        is nothing.
+        """Delete everything under a path that this member has seen. Returns 404 if there is no
+        value at the path.
         """
-        entries, path = self.open(request), _checked_path(request.path_params["path"])
+        entries, path = self.open(request), _validate_path(request.path_params["path"])
         return await self.values.write(
             request,
             [partial(_delete, path, entries)],
             lambda: {"value": None},
-            read=lambda: _part(entries, path),
+            read=lambda: _nested_response(entries, path),
         )
 
 
-def _checked_path(path: Any) -> list[str]:
+def _validate_path(path: Any) -> list[str]:
     if not (isinstance(path, list) and path and all(isinstance(key, str) for key in path)):
-        raise Problem(400, "'path' has to be a list of keys that lead to the value")
-    if len(path) > DEPTH_MAX:
-        raise Problem(400, f"a path has at most {DEPTH_MAX} keys")
+        raise Problem(400, "'path' must be a non-empty list of string keys")
+    if len(path) > MAX_PATH_DEPTH:
+        raise Problem(400, f"a path must have at most {MAX_PATH_DEPTH} keys")
     return path
 
 
 # Reading.
 
 
-def pairs(entries: ORMap) -> Iterator[tuple[str, Any]]:
-    """The keys and values of a map as JSON. Others may write in between."""
+def ormap_items(entries: ORMap) -> Iterator[tuple[str, Any]]:
+    """Yield the keys and values of an ormap as JSON. The map may change between items."""
     for key in entries:
-        value = _opened(entries, key)
-        if value is not None:  # it may have been deleted meanwhile
-            yield plain_key(key), shown(value.value)
+        value = _open_any_type(entries, key)
+        # The key may have been deleted since the iteration began.
+        if value is not None:
+            yield plain_key(key), jsonable(value.value)
 
 
-def _part(entries: ORMap, path: list[str]) -> Response:
-    value = _found(entries, path)
+def _nested_response(entries: ORMap, path: list[str]) -> Response:
+    value = _lookup(entries, path)
     if value is None:
-        raise _absent(path)
-    return answer({"type": value.NAME, "value": shown(value.value)})
+        raise _not_found(path)
+    return json_response({"type": value.NAME, "value": jsonable(value.value)})
 
 
-def _found(entries: ORMap, path: list[str]) -> Replicated | None:
-    """The value at the end of a path, if there is one."""
+def _lookup(entries: ORMap, path: list[str]) -> Replicated | None:
+    """Return the value at `path`, or None if there is none."""
     value: Replicated | None = entries
     for key in path:
-        value = _opened(value, key) if isinstance(value, ORMap) else None
+        value = _open_any_type(value, key) if isinstance(value, ORMap) else None
     return value
 
 
-def _opened(entries: ORMap, key: str | bytes) -> Replicated | None:
-    """The value under a key, whatever its type: of several, the one that `ORMap.value` has."""
+def _open_any_type(entries: ORMap, key: str | bytes) -> Replicated | None:
+    """Return the value under `key` regardless of its type, or None if the key is absent.
+
+    If the key has values of several types, this picks the same value as `ORMap.value`.
+    """
     if key not in entries:
         return None
     for open_ in (
@@ -283,56 +299,57 @@ def _opened(entries: ORMap, key: str | bytes) -> Replicated | None:
         entries.set,
         entries.map,
     ):
-        with suppress(CrdtError):  # it has another type
+        # A `CrdtError` means that the value has a different type.
+        with suppress(CrdtError):
             return open_(key)
-    raise AssertionError("a key has one of these types")
+    raise AssertionError("the value of an ormap key has an unknown type")
 
 
-def _absent(path: list[str]) -> Problem:
-    return Problem(404, f"there is nothing under {path} in the map")
+def _not_found(path: list[str]) -> Problem:
+    return Problem(404, f"the map has no value at {path}")
 
 
 # Writing.
 
 
-def _parsed(change: Any) -> Callable[[ORMap], object]:
-    """What a change does to the map; `Problem` for one that makes no sense."""
+def _parse_change(change: Any) -> Callable[[ORMap], object]:
+    """Return a function that applies `change` to an ormap, or raise a 400 `Problem`."""
     known = ", ".join(CHANGES)
     if not isinstance(change, dict) or len(change) != 2 or "path" not in change:
-        raise Problem(400, f"a change is an object with 'path' and one of {known}")
-    path = _checked_path(change["path"])
+        raise Problem(400, f"a change must be an object with 'path' and one of {known}")
+    path = _validate_path(change["path"])
     (operation,) = change.keys() - {"path"}
     if operation not in CHANGES:
-        raise Problem(400, f"{operation!r} is none of {known}")
-    content = checked(change[operation], CHANGES[operation][0], repr(operation))
-    return partial(_change, path, operation, content)
+        raise Problem(400, f"unknown operation {operation!r}, expected one of {known}")
+    content = validate(change[operation], CHANGES[operation][0], repr(operation))
+    return partial(_apply_change, path, operation, content)
 
 
-def _change(path: list[str], operation: str, content: Any, entries: ORMap) -> None:
+def _apply_change(path: list[str], operation: str, content: Any, entries: ORMap) -> None:
     match operation:
         case "delete":
             _delete(path, entries)
         case "increment" if content < 0:
-            _at(entries, path, ORMap.counter).decrement(-content)
+            _open_at(entries, path, ORMap.counter).decrement(-content)
         case "increment":
-            _at(entries, path, ORMap.counter).increment(content)
+            _open_at(entries, path, ORMap.counter).increment(content)
         case "reset":
-            _at(entries, path, ORMap.counter).reset()
+            _open_at(entries, path, ORMap.counter).reset()
         case "flag":
-            flag = _at(entries, path, ORMap.flag)
+            flag = _open_at(entries, path, ORMap.flag)
             flag.enable() if content else flag.disable()
         case "register":
-            _at(entries, path, ORMap.register).set(content)
+            _open_at(entries, path, ORMap.register).set(content)
         case "mvregister":
-            _at(entries, path, ORMap.mvregister).set(content)
+            _open_at(entries, path, ORMap.mvregister).set(content)
         case "add" | "remove":
-            elements = _at(entries, path, ORMap.set)
+            elements = _open_at(entries, path, ORMap.set)
             for text in content:
                 elements.add(text) if operation == "add" else elements.discard(text)
 
 
-def _at(entries: ORMap, path: list[str], open_: Callable[[ORMap, str], T]) -> T:
-    """The value at the end of a path; 409 when something on the way has another type."""
+def _open_at(entries: ORMap, path: list[str], open_: Callable[[ORMap, str], T]) -> T:
+    """Open the value at `path`, or raise a 409 `Problem` if a key has a conflicting type."""
     try:
         for key in path[:-1]:
             entries = entries.map(key)
@@ -342,7 +359,7 @@ def _at(entries: ORMap, path: list[str], open_: Callable[[ORMap, str], T]) -> T:
 
 
 def _delete(path: list[str], entries: ORMap) -> None:
-    around = _found(entries, path[:-1])
-    if not isinstance(around, ORMap) or path[-1] not in around:
-        raise _absent(path)
-    around.delete(path[-1])
+    parent = _lookup(entries, path[:-1])
+    if not isinstance(parent, ORMap) or path[-1] not in parent:
+        raise _not_found(path)
+    parent.delete(path[-1])

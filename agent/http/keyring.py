@@ -1,4 +1,4 @@
-"""The cluster's secrets over HTTP, and members that are thrown out. No answer has a secret."""
+"""Routes for key rotation and for expelling members. No response ever contains a secret."""
 
 from __future__ import annotations
 
@@ -8,25 +8,30 @@ from contextlib import contextmanager
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.requests.bodies import answer, duration, flag, read_described
+from coterie.agent.http.requests.bodies import (
+    json_response,
+    query_duration,
+    query_flag,
+    read_validated,
+)
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Resource, route
-from coterie.agent.http.requests.schemas import TIME, described, fields, listed, only
+from coterie.agent.http.requests.schemas import DURATION, array_of, described, fields, only_fields
 from coterie.node.errors import NodeClosed, NodeError, SyncTimeout
 from coterie.node.keyring import CONFIRMED
 
-SECRET = fields(id=str, members=listed(str), settings=listed(str))
+SECRET = fields(id=str, members=array_of(str), settings=array_of(str))
 
 
 @contextmanager
-def changing() -> Iterator[None]:
-    """Turn what a change of the keyring raises into problems."""
+def keyring_errors() -> Iterator[None]:
+    """Convert exceptions from a keyring change to a `Problem`."""
     try:
         yield
     except NodeClosed:
         raise
     except SyncTimeout as error:
-        detail = f"{error}; the change stays, and goes on spreading"
+        detail = f"{error}; the change is not rolled back and continues to propagate"
         raise Problem(503, detail, missing=error.missing) from None
     except NodeError as error:
         raise Problem(409, str(error)) from None
@@ -34,52 +39,54 @@ def changing() -> Iterator[None]:
 
 class KeyRoutes(Resource):
     @route("GET /v1/keys", "admin")
-    @described(answer=fields(keys=listed(SECRET)))
+    @described(response=fields(keys=array_of(SECRET)))
     async def keys(self, _: Request) -> Response:
-        """The valid secrets: the running members that hold each, and that are set to it."""
+        """List the valid secrets by ID. For each secret, `members` lists the live members that hold
+        it, and `settings` lists the members that have it in their configuration.
+        """
         keys = await self.node.keys.list()
-        return answer(
+        return json_response(
             {"keys": [{"id": k.id, "members": k.members, "settings": k.settings} for k in keys]}
         )
 
     @route("POST /v1/keys", "admin")
-    @described(query={"timeout": TIME}, body=only(secret=str), answer=fields(id=str))
+    @described(query={"timeout": DURATION}, body=only_fields(secret=str), response=fields(id=str))
     async def add(self, request: Request) -> Response:
-        """Let in whoever has a further secret, too."""
-        secret = (await read_described(request))["secret"]
-        timeout = duration(request, "timeout", CONFIRMED)
-        with changing():
-            return answer({"id": await self.node.keys.add(secret, timeout=timeout)})
+        """Add a secret to the keyring. Members can then join with the new secret as well."""
+        secret = (await read_validated(request))["secret"]
+        timeout = query_duration(request, "timeout", CONFIRMED)
+        with keyring_errors():
+            return json_response({"id": await self.node.keys.add(secret, timeout=timeout)})
 
     @route("DELETE /v1/keys/{id:text}", "admin")
-    @described(query={"force": bool, "timeout": TIME}, answer=fields(id=str))
+    @described(query={"force": bool, "timeout": DURATION}, response=fields(id=str))
     async def remove(self, request: Request) -> Response:
-        """Let nobody in with this secret any more. Without ``?force=true``, it stays while running
-        members hold no other one, or have it in their settings.
+        """Remove a secret from the keyring. Without ``?force=true``, the request fails if a live
+        member holds no other secret or has this secret in its configuration.
         """
-        id_, force = request.path_params["id"], flag(request, "force")
-        timeout = duration(request, "timeout", CONFIRMED)
-        with changing():
+        id_, force = request.path_params["id"], query_flag(request, "force")
+        timeout = query_duration(request, "timeout", CONFIRMED)
+        with keyring_errors():
             await self.node.keys.remove(id_, force=force, timeout=timeout)
-        return answer({"id": id_})
+        return json_response({"id": id_})
 
     @route("POST /v1/members/expel", "admin")
     @described(
-        query={"timeout": TIME},
-        body=only("force", names=listed(str), secret=str, force=bool),
-        answer=fields(outdated=listed(str)),
+        query={"timeout": DURATION},
+        body=only_fields("force", names=array_of(str), secret=str, force=bool),
+        response=fields(outdated=array_of(str)),
     )
     async def expel(self, request: Request) -> Response:
-        """Throw members out for ever. `secret` is the only one from then on; `outdated` has the
-        members that need it in their settings before their next start.
+        """Expel members permanently. `secret` replaces all other secrets. `outdated` lists the
+        members whose configuration needs the new secret before their next start.
         """
-        asked = await read_described(request)
-        timeout = duration(request, "timeout", CONFIRMED)
-        with changing():
+        body = await read_validated(request)
+        timeout = query_duration(request, "timeout", CONFIRMED)
+        with keyring_errors():
             outdated = await self.node.expel(
-                *asked["names"],
-                secret=asked["secret"],
-                force=asked.get("force", False),
+                *body["names"],
+                secret=body["secret"],
+                force=body.get("force", False),
                 timeout=timeout,
             )
-        return answer({"outdated": outdated})
+        return json_response({"outdated": outdated})

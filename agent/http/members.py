@@ -1,4 +1,4 @@
-"""Members over HTTP: the list of them, joining, round trips, diagnostics, tags, force-leave."""
+"""Routes for the member list, joining, round-trip times, tags, force-leave and diagnostics."""
 
 from __future__ import annotations
 
@@ -11,62 +11,64 @@ from starlette.responses import Response
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.diagnosis.doctor import examine
 from coterie.agent.diagnosis.report import report
-from coterie.agent.http.requests.bodies import answer, duration, read_described
+from coterie.agent.http.requests.bodies import json_response, query_duration, read_validated
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import (
     COUNT,
-    TIME,
+    DURATION,
+    array_of,
     described,
     fields,
-    listed,
     mapping,
-    only,
+    only_fields,
 )
 from coterie.agent.http.requests.serializers import MEMBER, member_object
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.diagnosis.process_stats import VITALS
 from coterie.node.errors import ConfigError, NodeError, ungrouped
 from coterie.node.node import Node
 
-JOIN_SECONDS_MAX = 60.0
-"""The most seconds that a request to join waits for members."""
+MAX_JOIN_WAIT_SECONDS = 60.0
+"""Upper bound on the `timeout` of a join request."""
 
 TAGS = fields(tags=mapping(str))
 
 
 class MemberRoutes(Resource):
     @route("GET /v1/members", "read")
-    @described(answer=fields(members=listed(MEMBER)))
+    @described(response=fields(members=array_of(MEMBER)))
     async def members(self, _: Request) -> Response:
-        """All members that this one knows, itself included; those that it has not met since it
-        restarted, and expects back, as failed.
+        """List all known members, including this member. After a restart, members that are expected
+        back but have not been contacted yet are listed as failed.
         """
-        return answer({"members": [member_object(member) for member in inner.members(self.node)]})
+        return json_response(
+            {"members": [member_object(member) for member in internal_api.members(self.node)]}
+        )
 
     @route("GET /v1/members/{name:text}", "read")
-    @described(answer=MEMBER)
+    @described(response=MEMBER)
     async def member(self, request: Request) -> Response:
-        """One member, as in the list; 404 when there is none of that name."""
+        """Get a member by name. Returns 404 if the member is unknown."""
         name = request.path_params["name"]
-        for member in inner.members(self.node):
+        for member in internal_api.members(self.node):
             if member.name == name:
-                return answer(member_object(member))
-        raise _unknown(name)
+                return json_response(member_object(member))
+        raise _unknown_member(name)
 
     @route("POST /v1/members/join", "admin")
     @described(
-        query={"timeout": TIME},
-        body=only(addresses=listed(str)),
-        answer=fields("silent", addresses=listed(str), silent=listed(str)),
+        query={"timeout": DURATION},
+        body=only_fields(addresses=array_of(str)),
+        response=fields("silent", addresses=array_of(str), silent=array_of(str)),
     )
     async def join(self, request: Request) -> Response:
-        """Call further addresses. With ``?timeout=``, wait so long for members there: `silent` has
-        the addresses at which none has answered. Without it, members that answer appear in the list
-        of members.
+        """Join the members at the given addresses. With ``?timeout=``, wait for them to respond,
+        and list the unresponsive addresses in `silent`. Without a timeout, return immediately;
+        members appear in the member list as they respond.
         """
-        timeout = duration(request, "timeout", None)
-        addresses = (await read_described(request))["addresses"]
+        timeout = query_duration(request, "timeout", None)
+        addresses = (await read_validated(request))["addresses"]
         try:
             await self.node.join(addresses)
         except OSError as error:
@@ -74,61 +76,63 @@ class MemberRoutes(Resource):
         except (NodeError, ValueError) as error:
             raise Problem(400, str(error)) from None
         if timeout is None:
-            return answer({"addresses": addresses})
-        silent = await inner.silent(self.node, addresses, min(timeout, JOIN_SECONDS_MAX))
-        return answer({"addresses": addresses, "silent": silent})
+            return json_response({"addresses": addresses})
+        silent = await internal_api.silent(
+            self.node, addresses, min(timeout, MAX_JOIN_WAIT_SECONDS)
+        )
+        return json_response({"addresses": addresses, "silent": silent})
 
     @route("GET /v1/rtt/{a:text}", "read")
     @route("GET /v1/rtt/{a:text}/{b:text}", "read")
-    @described(answer=fields(a=str, b=str, rtt=float))
+    @described(response=fields(a=str, b=str, rtt=float))
     async def rtt(self, request: Request) -> Response:
-        """The round trip between two members, by default between ``a`` and this one; 404 when it is
-        not known.
+        """Get the round-trip time between two members. ``b`` defaults to this member. Returns 404
+        if there is no estimate yet.
         """
         a, b = request.path_params["a"], request.path_params.get("b", self.node.name)
         for name in (a, b):
             self._check_known(name)
         rtt = self.node.rtt(a, b)
         if rtt is None:
-            raise Problem(404, f"the round trip between {a!r} and {b!r} is not known yet")
-        return answer({"a": a, "b": b, "rtt": rtt})
+            raise Problem(404, f"the round-trip time between {a!r} and {b!r} is not known yet")
+        return json_response({"a": a, "b": b, "rtt": rtt})
 
     @route("GET /v1/members/{name:text}/why", "read")
-    @described(answer=fields(name=str, cases=listed(Any)))
+    @described(response=fields(name=str, cases=array_of(Any)))
     async def why(self, request: Request) -> Response:
-        """The suspicions of a member that are known here, the latest first."""
+        """List the known suspicions of a member, newest first."""
         name = request.path_params["name"]
         cases = self.node.why(name)
         if not cases:
             self._check_known(name)
-        return answer({"name": name, "cases": cases})
+        return json_response({"name": name, "cases": cases})
 
     @route("GET /v1/reachability", "read")
-    @described(answer=fields(unreached=listed(Any), more=mapping(COUNT), silent=listed(str)))
+    @described(response=fields(unreached=array_of(Any), more=mapping(COUNT), silent=array_of(str)))
     async def reachability(self, _: Request) -> Response:
-        """Which members do not reach which others directly, by their own account."""
-        return answer(await self.node.reachability())
+        """Ask every member which members it cannot reach directly."""
+        return json_response(await self.node.reachability())
 
     @route("GET /v1/tags", "read")
-    @described(answer=TAGS)
+    @described(response=TAGS)
     async def tags(self, _: Request) -> Response:
-        """This member's own tags."""
-        return answer({"tags": dict(self.node.tags)})
+        """Get this member's tags."""
+        return json_response({"tags": dict(self.node.tags)})
 
     @route("PUT /v1/tags", "admin")
-    @described(body=mapping(str), answer=TAGS)
+    @described(body=mapping(str), response=TAGS)
     async def tags_update(self, request: Request) -> Response:
-        """Set every tag of the object in the body, as one change; the answer has all tags."""
+        """Set all tags in the body's object atomically. Returns all of this member's tags."""
         try:
-            self.node.tags.update(await read_described(request))
+            self.node.tags.update(await read_validated(request))
         except ConfigError as error:
             raise Problem(400, str(error)) from None
         return await self.tags(request)
 
     @route("DELETE /v1/tags/{key:text}", "admin")
-    @described(answer=TAGS)
+    @described(response=TAGS)
     async def tags_delete(self, request: Request) -> Response:
-        """Delete one tag, 404 if it is absent; the answer has all tags."""
+        """Delete a tag. Returns the remaining tags, or 404 if the tag is absent."""
         try:
             del self.node.tags[request.path_params["key"]]
         except KeyError:
@@ -136,71 +140,76 @@ class MemberRoutes(Resource):
         return await self.tags(request)
 
     @route("POST /v1/members/{name:text}/force-leave", "admin")
-    @described(answer=fields(name=str))
+    @described(response=fields(name=str))
     async def force_leave(self, request: Request) -> Response:
-        """Make a suspected or failed member count as left."""
+        """Force a suspected or failed member into the left state."""
         name = request.path_params["name"]
         try:
             self.node.force_leave(name)
         except ValueError as error:
             self._check_known(name)
             raise Problem(409, str(error)) from None
-        return answer({"name": name})
+        return json_response({"name": name})
 
     def _check_known(self, name: str) -> None:
         if all(member.name != name for member in self.node.members()):
-            raise _unknown(name)
+            raise _unknown_member(name)
 
 
-def _unknown(name: str) -> Problem:
+def _unknown_member(name: str) -> Problem:
     return Problem(404, f"there is no member {name!r}")
 
 
-ANSWER_SECONDS = 0.8
-"""Seconds that members have to tell what they use: less than the pause between two looks."""
+STATS_TIMEOUT_SECONDS = 0.8
+"""Time for members to report their statistics. Shorter than `coterie top`'s refresh interval."""
 
 FINDING = fields(check=str, what=str, remedy=str)
 
 
 class DiagnosisRoutes(Resource):
-    """What `coterie doctor`, `top` and `debug` ask an agent for."""
+    """Routes behind `coterie doctor`, `coterie top` and `coterie debug`."""
 
     def __init__(self, node: Node, certificates: Certificates | None = None) -> None:
         self.node = node
         self._certificates = certificates
-        self._turn = trio.Lock()
+        self._doctor_lock = trio.Lock()
 
     @route("GET /v1/doctor", "read")
-    @described(answer=fields(findings=listed(FINDING), measured=Any))
+    @described(response=fields(findings=array_of(FINDING), measured=Any))
     async def doctor(self, _: Request) -> Response:
-        """What is wrong with this agent, and what was measured. It takes a second or two, and is
-        done for one client at a time.
+        """Diagnose this agent. Returns the findings and the underlying measurements. The checks
+        take a second or two, and run for one client at a time.
         """
-        async with self._turn:
+        async with self._doctor_lock:
             with ungrouped():
-                return answer(await examine(self.node, self._certificates))
+                return json_response(await examine(self.node, self._certificates))
 
     @route("GET /v1/top", "read")
-    @described(answer=fields(members=listed(fields(name=str, state=str, rtt=Any, vitals=Any))))
+    @described(response=fields(members=array_of(fields(name=str, state=str, rtt=Any, vitals=Any))))
     async def top(self, _: Request) -> Response:
-        """What each member uses: counts since its start."""
-        answers = await self.node.query(VITALS, timeout=ANSWER_SECONDS)
-        told = {
+        """Get the resource usage of every member. Counters are totals since the member started."""
+        answers = await self.node.query(VITALS, timeout=STATS_TIMEOUT_SECONDS)
+        stats = {
             each.responder: {key: n for key, n in each.payload.items() if type(n) is int}
             async for each in answers
             if isinstance(each.payload, dict)
         }
         rows = [
-            {"name": each.name, "state": each.state, "rtt": each.rtt, "vitals": told.get(each.name)}
+            {
+                "name": each.name,
+                "state": each.state,
+                "rtt": each.rtt,
+                "vitals": stats.get(each.name),
+            }
             for each in self.node.members()
         ]
-        return answer({"members": rows})
+        return json_response({"members": rows})
 
     @route("GET /v1/debug", "admin")
-    @described(answer=mapping(Any))
+    @described(response=mapping(Any))
     async def debug(self, _: Request) -> Response:
-        """What a maintainer needs, without secrets and what users wrote."""
+        """Get a debug report for maintainers. The report contains no secrets or user data."""
         members = [
             member_object(each) | {"tags": sorted(each.tags)} for each in self.node.members()
         ]
-        return answer({"members": members, **await report(self.node)})
+        return json_response({"members": members, **await report(self.node)})

@@ -1,4 +1,4 @@
-"""Broadcasts and queries over HTTP, and the streams of events."""
+"""Routes for broadcasts, queries and event streams."""
 
 from __future__ import annotations
 
@@ -11,19 +11,26 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.requests.bodies import Stream, answer, plain, read_described
-from coterie.agent.http.requests.idempotency import CarriedOut
+from coterie.agent.http.requests.bodies import StreamResponse, json_response, plain, read_validated
+from coterie.agent.http.requests.idempotency import IdempotencyCache
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Resource, route
-from coterie.agent.http.requests.schemas import COUNT, described, fields, listed, mapping, only
-from coterie.agent.http.requests.streams import EVENTS, stream, texts
+from coterie.agent.http.requests.schemas import (
+    COUNT,
+    array_of,
+    described,
+    fields,
+    mapping,
+    only_fields,
+)
+from coterie.agent.http.requests.streams import EVENT_STREAM, format_events, sse_response
 from coterie.gossip import where
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.durations import seconds
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader, InTurn
 
-QUERY_TIMEOUT = 5.0
+DEFAULT_QUERY_TIMEOUT_SECONDS = 5.0
 
 TOPIC = {"type": "string", "minLength": 1}
 
@@ -31,43 +38,45 @@ log = logging.getLogger("coterie")
 
 
 class MessagingRoutes(Resource):
-    def __init__(self, node: Node, carried_out: CarriedOut) -> None:
+    def __init__(self, node: Node, idempotency_cache: IdempotencyCache) -> None:
         self.node = node
-        self.carried_out = carried_out
+        self.idempotency_cache = idempotency_cache
 
     @route("GET /v1/topics", "read", "?prefix")
-    @described(query={"prefix": str}, answer=fields(broadcasts=listed(str), queries=listed(str)))
+    @described(
+        query={"prefix": str}, response=fields(broadcasts=array_of(str), queries=array_of(str))
+    )
     async def topics(self, request: Request) -> Response:
-        """The topics of messages that are known here and begin with ``?prefix=``: those of the
-        latest ones, and those for which this agent has a command.
+        """List the known broadcast and query topics that start with ``?prefix=``. A topic is known
+        if a recent message used it or this agent has a command for it.
         """
         prefix = request.query_params.get("prefix", "")
-        broadcasts, queries = inner.topics(self.node)
+        broadcasts, queries = internal_api.topics(self.node)
         known = {"broadcasts": broadcasts | {*self.node.config.on_event}, "queries": queries}
-        return answer(
+        return json_response(
             {kind: sorted(t for t in known[kind] if t.startswith(prefix)) for kind in known}
         )
 
     @route("POST /v1/broadcast", "write", ".topic")
-    @described(body=only("payload", topic=TOPIC, payload=Any), answer=fields(topic=str))
+    @described(body=only_fields("payload", topic=TOPIC, payload=Any), response=fields(topic=str))
     async def broadcast(self, request: Request) -> Response:
-        """``{"topic": …, "payload": …}``: the event has been sent when this is answered, and
-        spreads to all members.
+        """Broadcast an event to all members. The body is ``{"topic": …, "payload": …}``. The
+        response means that the event has been sent, not that it has been delivered.
         """
-        body = await read_described(request)
+        body = await read_validated(request)
 
-        async def act() -> None:
+        async def execute() -> None:
             try:
                 await self.node.broadcast(body["topic"], body.get("payload"))
             except (TypeError, ValueError) as error:
                 raise Problem(400, str(error)) from None
 
-        await self.carried_out.once(request, act)
-        return answer({"topic": body["topic"]})
+        await self.idempotency_cache.execute_once(request, execute)
+        return json_response({"topic": body["topic"]})
 
     @route("POST /v1/query", "write", ".topic")
     @described(
-        body=only(
+        body=only_fields(
             "payload",
             "timeout",
             "where",
@@ -75,90 +84,92 @@ class MessagingRoutes(Resource):
             topic=TOPIC,
             payload=Any,
             timeout={"type": ["number", "string"]},
-            where=only(
+            where=only_fields(
                 "names",
                 "tags",
                 "patterns",
-                names=listed(str),
+                names=array_of(str),
                 tags=mapping(str),
                 patterns=mapping(str),
             ),
             relays=COUNT,
         ),
-        answer=fields(answers=listed(fields(responder=str, payload=Any)), silent=listed(str)),
+        response=fields(answers=array_of(fields(responder=str, payload=Any)), silent=array_of(str)),
     )
     async def query(self, request: Request) -> Response:
-        """``{"topic", "payload", "timeout", "where", "relays"}``: the answer comes when all members
-        have answered, or at the time-out. ``where`` has ``names``, ``tags`` and ``patterns``.
+        """Send a query and collect the responses. Returns when all members have responded or the
+        timeout expires. The body has a ``topic``, and optionally ``payload``, ``timeout``,
+        ``relays`` and ``where``, which selects members by ``names``, ``tags`` and ``patterns``.
         """
-        body = await read_described(request)
-        timeout, selected = body.get("timeout", QUERY_TIMEOUT), body.get("where")
+        body = await read_validated(request)
+        timeout, filters = body.get("timeout", DEFAULT_QUERY_TIMEOUT_SECONDS), body.get("where")
         try:
             answers = await self.node.query(
                 body["topic"],
                 body.get("payload"),
                 timeout=seconds(timeout) if isinstance(timeout, str) else float(timeout),
-                where=where(**selected) if selected else None,
+                where=where(**filters) if filters else None,
                 relays=body.get("relays", 0),
             )
         except (TypeError, ValueError) as error:
             raise Problem(400, str(error)) from None
         except OverflowError:
-            raise Problem(400, "the timeout is too large for a number") from None
+            raise Problem(400, "timeout is out of range") from None
         found = [{"responder": a.responder, "payload": plain(a.payload)} async for a in answers]
-        return answer({"answers": found, "silent": list(answers.silent)})
+        return json_response({"answers": found, "silent": list(answers.silent)})
 
     @route("GET /v1/broadcasts", "read", "?topic")
-    @described(query={"topic": str}, media=EVENTS)
+    @described(query={"topic": str}, media_type=EVENT_STREAM)
     async def broadcasts(self, request: Request) -> Response:
-        """The events of ``?topic=``, or of all, from now on."""
+        """Stream new broadcasts. ``?topic=`` limits the stream to one topic."""
         reader = self.node.broadcasts(request.query_params.get("topic"))
-        return stream(reader)
+        return sse_response(reader)
 
     @route("GET /v1/events", "read")
-    @described(media=EVENTS)
+    @described(media_type=EVENT_STREAM)
     async def events(self, _: Request) -> Response:
-        """Membership events, from now on."""
-        return stream(self.node.events())
+        """Stream new membership events."""
+        return sse_response(self.node.events())
 
     @route("GET /v1/monitor", "read")
-    @described(media=EVENTS)
+    @described(media_type=EVENT_STREAM)
     async def monitor(self, _: Request) -> Response:
-        """This agent's log, membership events and broadcasts, from now on."""
+        """Stream this agent's new log records, membership events and broadcasts."""
 
-        async def told() -> AsyncGenerator[str, None]:
-            with everything(self.node) as reader:
-                async with aclosing(texts(InTurn(reader))) as found:
+        async def generate() -> AsyncGenerator[str, None]:
+            with subscribe_to_everything(self.node) as reader:
+                async with aclosing(format_events(InTurn(reader))) as found:
                     async for text in found:
                         yield text
 
-        return Stream(told(), EVENTS)
+        return StreamResponse(generate(), EVENT_STREAM)
 
 
 @contextmanager
-def everything(node: Node, level: int = logging.NOTSET) -> Iterator[EventReader[Any]]:
-    """All events of a node, and its log from this level on: with one reader, so that the order is
-    kept.
+def subscribe_to_everything(node: Node, level: int = logging.NOTSET) -> Iterator[EventReader[Any]]:
+    """Subscribe to all events of `node`, and to log records at `level` or above.
+
+    A single reader receives both, which preserves their relative order.
     """
     reader = EventReader[Any]()
-    tap = LogTap(reader)
-    tap.setLevel(level)
-    log.addHandler(tap)
+    handler = ReaderLogHandler(reader)
+    handler.setLevel(level)
+    log.addHandler(handler)
     try:
         node.subscribe_all(reader)
         yield reader
     finally:
-        log.removeHandler(tap)
+        log.removeHandler(handler)
 
 
-class LogTap(logging.Handler):
-    """Puts log records into a reader, but for those of other threads, which must not touch it."""
+class ReaderLogHandler(logging.Handler):
+    """A logging handler that forwards records to an `EventReader`."""
 
     def __init__(self, reader: EventReader[Any]) -> None:
         super().__init__()
         self.reader = reader
 
     def emit(self, record: logging.LogRecord) -> None:
-        """A record was logged."""
+        """Forward `record`, unless it comes from another thread: the reader is not thread-safe."""
         if trio.lowlevel.in_trio_run():
             self.reader.notice(record)

@@ -1,10 +1,10 @@
-"""The metrics of an agent. `docs/metrics.md` lists them, and their names stay as they are.
+"""Prometheus metrics of an agent. `docs/metrics.md` lists them, and their names are stable.
 
-All are read when Prometheus asks, from numbers that the node has anyway. No label has text from
-outside but the names of members, and of these only a few. So the number of series is bounded.
+Every metric is computed at scrape time from counters that the node maintains anyway. The only label
+values that come from outside are a limited number of member names, so cardinality is bounded.
 
-The package `prometheus-client` writes the text format too, and tells of the process. But it brings
-an HTTP server and client with it: two megabytes in each agent.
+This module implements the text format and the process metrics itself. `prometheus-client` provides
+both, but it also imports an HTTP server and client, which would add two megabytes to every agent.
 """
 
 from __future__ import annotations
@@ -33,188 +33,197 @@ from coterie.agent.process.log_format import RECENT
 from coterie.gossip import Peer, Statistics
 from coterie.gossip.statistics import BOUNDS, Histogram
 from coterie.gossip.wire.envelope import UNOPENED
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.durations import NS
 from coterie.node.node import Node
 from coterie.node.storage.disk import Disk
 
-MISSING_MAX = 16
-"""The most missing members that are named. `coterie_members` tells how many failed."""
+MAX_MISSING_MEMBERS = 16
+"""Maximum number of `coterie_missing_member` series. `coterie_members` has the number of failed
+members.
+"""
 
 STATES = ("alive", "suspect", "failed", "left")
 LEVELS = ("INFO", "WARNING", "ERROR", "CRITICAL")
 QUORUM_STATES = ("majority", "minority", "unknown")
 
-DROPS = (
+DROP_REASONS = (
     "forged", "malformed", "not for us", "not introduced", "notice unknown", "own name", "rate",
     "refusal unknown", "repeated", "size", "stale", "unknown", "unopened", "unpaired", "version",
 )  # fmt: skip
-"""Why a message is dropped. Each reason is told from the start, as are the other labels that are
-known: Prometheus sees no growth in a series that begins with 1."""
+"""Reasons for dropping a message. Like all known label values, each reason is exported from
+startup, because Prometheus sees no increase in a series whose first sample is 1.
+"""
 
-MEANINGS = {
+HELP_TEXTS = {
     "coterie_build_info": "Always 1; the labels are the versions of coterie and Python.",
-    "coterie_time_seconds": "The clock of this member's machine, in seconds since 1970.",
+    "coterie_time_seconds": "Current time on this member's host, in Unix seconds.",
     "coterie_member_info": "Always 1; the label is the name of this member.",
-    "coterie_members": "Known members by their state, this one included.",
-    "coterie_ready": "1 when this member can be relied on, as /readyz says.",
-    "coterie_quorum": "1 for the state in which this member sees the cluster, else 0.",
-    "coterie_expected_members": "Members that should run.",
-    "coterie_present_members": "Expected members that run.",
+    "coterie_members": "Known members by state, including this member.",
+    "coterie_ready": "1 if this member is ready, as reported by /readyz.",
+    "coterie_quorum": "1 for the quorum state that this member currently sees, otherwise 0.",
+    "coterie_expected_members": "Members that are expected to be running.",
+    "coterie_present_members": "Expected members that are running.",
     "coterie_missing_member": (
-        f"1 for each member that has failed, or is expected and absent; at most {MISSING_MAX}."
+        f"1 for each failed member or absent expected member, up to {MAX_MISSING_MEMBERS} series."
     ),
-    "coterie_probes_total": "Probes of other members that have ended.",
-    "coterie_probe_rtt_seconds": "Round trips of probes that were answered directly.",
-    "coterie_unreached_members": "Running members that did not answer the last probe directly.",
-    "coterie_suspicions_total": "Suspicions of other members that have begun.",
+    "coterie_probes_total": "Completed probes of other members.",
+    "coterie_probe_rtt_seconds": "Round-trip time of directly acknowledged probes.",
+    "coterie_unreached_members": "Live members that did not acknowledge their last probe directly.",
+    "coterie_suspicions_total": "Suspicions of other members that have started.",
     "coterie_suspicions_ended_total": "Suspicions of other members that have ended.",
-    "coterie_refutations_total": "Accusations of this member that it had to refute.",
-    "coterie_health_score": "0 when this member is well, up to 7 when it is slow or cut off.",
-    "coterie_event_loop_lag_seconds": "How late timers fired in this process.",
-    "coterie_name_conflicts_total": "Claims of another process to the name of a member.",
+    "coterie_refutations_total": "Accusations against this member that it refuted.",
+    "coterie_health_score": "Local health score, from 0 (healthy) to 7 (slow or partitioned).",
+    "coterie_event_loop_lag_seconds": "Delay between the deadline of a timer and its execution.",
+    "coterie_name_conflicts_total": "Times that a different process claimed a member's name.",
     "coterie_sent_datagrams_total": "Datagrams sent to members.",
-    "coterie_sent_bytes_total": "Bytes of datagrams sent to members.",
+    "coterie_sent_bytes_total": "Bytes sent to members in datagrams.",
     "coterie_received_datagrams_total": "Datagrams received.",
-    "coterie_received_bytes_total": "Bytes of datagrams received.",
-    "coterie_dropped_messages_total": "Datagrams, and messages in them, that were ignored.",
+    "coterie_received_bytes_total": "Bytes received in datagrams.",
+    "coterie_dropped_messages_total": "Received datagrams and messages that were dropped.",
     "coterie_unopened_datagrams_total": (
-        "Datagrams that did not open: with another secret, of other programs, or damaged."
+        "Datagrams that failed to decrypt: wrong secret, unrelated traffic or corruption."
     ),
     "coterie_undelivered_datagrams_total": (
-        "Datagrams that could not be sent, or whose loss was reported."
+        "Datagrams that could not be sent or were reported as undeliverable."
     ),
-    "coterie_user_events_sent_total": "Broadcasts and queries that this member has made.",
-    "coterie_user_events_received_total": (
-        "Broadcasts and queries of other members that have arrived."
-    ),
-    "coterie_user_events_repaired_total": "Broadcasts and queries that arrived only on request.",
-    "coterie_user_events_lost_total": "Broadcasts and queries that are lost for this member.",
-    "coterie_queries_sent_total": "Queries that this member has made.",
-    "coterie_queries_received_total": "Queries that this member was to answer.",
-    "coterie_query_answers_total": "Answers to queries of this member.",
-    "coterie_store_entries": "Elements, entries, and members' parts of counters that are held.",
-    "coterie_store_writes_total": "Changes of data that were made at this member.",
-    "coterie_log_events": "Changes that are kept until all members are known to have them.",
-    "coterie_log_limit_events": "The most changes that are kept for members that are away.",
-    "coterie_converged": (
-        "1 when all members hold the same data and see the same members, as last heard."
-    ),
-    "coterie_comparisons_total": "Comparisons of all data with another member.",
+    "coterie_user_events_sent_total": "Broadcasts and queries sent by this member.",
+    "coterie_user_events_received_total": ("Broadcasts and queries received from other members."),
+    "coterie_user_events_repaired_total": "Broadcasts and queries recovered by retransmission.",
+    "coterie_user_events_lost_total": "Broadcasts and queries that this member missed permanently.",
+    "coterie_queries_sent_total": "Queries sent by this member.",
+    "coterie_queries_received_total": "Queries addressed to this member.",
+    "coterie_query_answers_total": "Responses received to this member's queries.",
+    "coterie_store_entries": "Stored set elements, map entries and per-replica counter totals.",
+    "coterie_store_writes_total": "Writes made at this member.",
+    "coterie_log_events": "Updates retained until all members have acknowledged them.",
+    "coterie_log_limit_events": "Maximum number of updates retained for absent members.",
+    "coterie_converged": ("1 if all members last reported the same data and the same membership."),
+    "coterie_comparisons_total": "Range syncs (comparisons of all data) with other members.",
     "coterie_repaired_entries_total": (
-        "Entries that differed from those of a member with the same changes."
+        "Entries repaired after differing from a member that had seen the same updates."
     ),
     "coterie_shards": (
-        "Shards of sharded maps: held here, lacking a copy anywhere, and moving from or to here."
+        "Shards held by this member, under-replicated anywhere, or moving to or from this member."
     ),
-    "coterie_sharded_entries": "Entries of sharded maps that are held here.",
-    "coterie_sharded_bytes": "Bytes of these.",
-    "coterie_store_bytes": "Bytes of all keys and values.",
-    "coterie_store_limit_bytes": "The setting memory_limit.",
-    "coterie_disk_bytes": "Bytes of the database on the disk.",
-    "coterie_disk_limit_bytes": "The setting disk_limit.",
-    "coterie_disk_commit_seconds": "How long transactions took until they were on the disk.",
-    "coterie_disk_last_commit_timestamp_seconds": "When the last transaction was on the disk.",
-    "coterie_http_requests_total": "HTTP requests that the agent has answered.",
+    "coterie_sharded_entries": "Sharded map entries stored on this member.",
+    "coterie_sharded_bytes": "Size of the sharded map entries stored on this member.",
+    "coterie_store_bytes": "Total size of all keys and values.",
+    "coterie_store_limit_bytes": "Value of the memory_limit setting.",
+    "coterie_disk_bytes": "Size of the database on disk.",
+    "coterie_disk_limit_bytes": "Value of the disk_limit setting.",
+    "coterie_disk_commit_seconds": "Latency of committing a transaction to disk.",
+    "coterie_disk_last_commit_timestamp_seconds": "Unix time of the last commit to disk.",
+    "coterie_http_requests_total": "HTTP requests served by the agent.",
     "coterie_http_certificate_expiry_seconds": (
-        "Seconds until the certificate of the HTTP server expires; below 0 afterwards."
+        "Time until the HTTP server's certificate expires; negative after expiry."
     ),
-    "coterie_logged_total": "Events that the agent has logged.",
+    "coterie_logged_total": "Log records emitted by the agent.",
 }
 
 Requests = Mapping[tuple[str, str, str], int]
-"""The answers of an agent, by method, route and status."""
+"""Request counts by method, route and status code."""
 
 
-def told(name: str, values: Values | Histogram, *labels: str) -> Metric:
-    return metric(name, MEANINGS[name], values, *labels)
+def coterie_metric(name: str, values: Values | Histogram, *labels: str) -> Metric:
+    return metric(name, HELP_TEXTS[name], values, *labels)
 
 
 def metrics(node: Node, requests: Requests, expiry: float | None = None) -> Iterator[Metric]:
-    """All metrics of a node and its agent, as they are now. `expiry` is when the certificate of the
-    HTTP server expires, if it has one.
+    """Yield the current value of every metric of `node` and its agent.
+
+    `expiry` is the Unix time at which the HTTP server's certificate expires, or None without TLS.
     """
-    peer, disk, statistics = inner.peer(node), inner.disk(node), node.statistics()
+    peer, disk, statistics = internal_api.peer(node), internal_api.disk(node), node.statistics()
     release = {(__version__, platform.python_version()): 1}
-    yield told("coterie_build_info", release, "version", "python")
-    yield told("coterie_time_seconds", round(time.time(), 3))
+    yield coterie_metric("coterie_build_info", release, "version", "python")
+    yield coterie_metric("coterie_time_seconds", round(time.time(), 3))
     yield from _membership(peer, ready=node.readiness.ready)
     yield from _failure_detection(peer, statistics)
     yield from _datagrams(statistics)
     yield from _user_events(statistics.users)
     yield from _data(peer, node.config.horizon_events)
     yield from _sharded(node)
-    yield from _sizes(inner.usage(node))
+    yield from _sizes(internal_api.usage(node))
     if disk is not None:
         yield from _disk(disk)
-    answered = dict(sorted(requests.items()))
-    yield told("coterie_http_requests_total", answered, "method", "route", "code")
+    request_counts = dict(sorted(requests.items()))
+    yield coterie_metric("coterie_http_requests_total", request_counts, "method", "route", "code")
     if expiry is not None:
-        yield told("coterie_http_certificate_expiry_seconds", round(expiry - time.time()))
-    yield told("coterie_logged_total", {level: RECENT.counts[level] for level in LEVELS}, "level")
-    yield from process()
+        yield coterie_metric("coterie_http_certificate_expiry_seconds", round(expiry - time.time()))
+    yield coterie_metric(
+        "coterie_logged_total", {level: RECENT.counts[level] for level in LEVELS}, "level"
+    )
+    yield from process_metrics()
 
 
 def _membership(peer: Peer, *, ready: bool) -> Iterator[Metric]:
     states, quorum = peer.count_states(), peer.quorum
-    missing = sorted({*quorum.missing, *peer.failed()})  # who has crashed is soon not expected
-    yield told("coterie_member_info", {peer.name: 1}, "member")
-    yield told("coterie_members", {state: states[state] for state in STATES}, "state")
-    yield told("coterie_ready", peer.phase == "running" and ready)
-    yield told("coterie_quorum", {each: each == quorum.state for each in QUORUM_STATES}, "state")
-    yield told("coterie_expected_members", quorum.expected)
-    yield told("coterie_present_members", quorum.present)
-    yield told("coterie_missing_member", dict.fromkeys(missing[:MISSING_MAX], 1), "member")
+    # Include failed members, because a crashed member soon stops being expected.
+    missing = sorted({*quorum.missing, *peer.failed()})
+    yield coterie_metric("coterie_member_info", {peer.name: 1}, "member")
+    yield coterie_metric("coterie_members", {state: states[state] for state in STATES}, "state")
+    yield coterie_metric("coterie_ready", peer.phase == "running" and ready)
+    yield coterie_metric(
+        "coterie_quorum", {each: each == quorum.state for each in QUORUM_STATES}, "state"
+    )
+    yield coterie_metric("coterie_expected_members", quorum.expected)
+    yield coterie_metric("coterie_present_members", quorum.present)
+    yield coterie_metric(
+        "coterie_missing_member", dict.fromkeys(missing[:MAX_MISSING_MEMBERS], 1), "member"
+    )
 
 
 def _failure_detection(peer: Peer, statistics: Statistics) -> Iterator[Metric]:
-    yield told("coterie_probes_total", statistics.probes, "outcome")
-    yield told("coterie_probe_rtt_seconds", peer.round_trips)
-    yield told("coterie_unreached_members", len(peer.unreached()))
-    yield told("coterie_suspicions_total", statistics.suspicions)
-    yield told("coterie_suspicions_ended_total", statistics.suspicions_ended, "outcome")
-    yield told("coterie_refutations_total", statistics.refutations)
-    yield told("coterie_health_score", peer.health)
-    yield told("coterie_event_loop_lag_seconds", peer.lateness)
-    yield told("coterie_name_conflicts_total", statistics.name_conflicts)
+    yield coterie_metric("coterie_probes_total", statistics.probes, "outcome")
+    yield coterie_metric("coterie_probe_rtt_seconds", peer.round_trips)
+    yield coterie_metric("coterie_unreached_members", len(peer.unreached()))
+    yield coterie_metric("coterie_suspicions_total", statistics.suspicions)
+    yield coterie_metric("coterie_suspicions_ended_total", statistics.suspicions_ended, "outcome")
+    yield coterie_metric("coterie_refutations_total", statistics.refutations)
+    yield coterie_metric("coterie_health_score", peer.health)
+    yield coterie_metric("coterie_event_loop_lag_seconds", peer.lateness)
+    yield coterie_metric("coterie_name_conflicts_total", statistics.name_conflicts)
 
 
 def _datagrams(statistics: Statistics) -> Iterator[Metric]:
-    yield told("coterie_sent_datagrams_total", statistics.datagrams_sent)
-    yield told("coterie_sent_bytes_total", statistics.bytes_sent)
-    yield told("coterie_received_datagrams_total", statistics.datagrams_received)
-    yield told("coterie_received_bytes_total", statistics.bytes_received)
-    dropped = {**dict.fromkeys(DROPS, 0), **statistics.dropped}
-    yield told("coterie_dropped_messages_total", dropped, "reason")
-    yield told("coterie_unopened_datagrams_total", sum(dropped.get(why, 0) for why in UNOPENED))
-    yield told("coterie_undelivered_datagrams_total", statistics.undelivered, "error")
+    yield coterie_metric("coterie_sent_datagrams_total", statistics.datagrams_sent)
+    yield coterie_metric("coterie_sent_bytes_total", statistics.bytes_sent)
+    yield coterie_metric("coterie_received_datagrams_total", statistics.datagrams_received)
+    yield coterie_metric("coterie_received_bytes_total", statistics.bytes_received)
+    dropped = {**dict.fromkeys(DROP_REASONS, 0), **statistics.dropped}
+    yield coterie_metric("coterie_dropped_messages_total", dropped, "reason")
+    yield coterie_metric(
+        "coterie_unopened_datagrams_total", sum(dropped.get(reason, 0) for reason in UNOPENED)
+    )
+    yield coterie_metric("coterie_undelivered_datagrams_total", statistics.undelivered, "error")
 
 
 def _user_events(counts: Mapping[str, int]) -> Iterator[Metric]:
     for key in ("sent", "received", "repaired", "lost"):
-        yield told(f"coterie_user_events_{key}_total", counts.get(key, 0))
-    yield told("coterie_queries_sent_total", counts.get("queries sent", 0))
-    yield told("coterie_queries_received_total", counts.get("queries received", 0))
-    yield told("coterie_query_answers_total", counts.get("answers", 0))
+        yield coterie_metric(f"coterie_user_events_{key}_total", counts.get(key, 0))
+    yield coterie_metric("coterie_queries_sent_total", counts.get("queries sent", 0))
+    yield coterie_metric("coterie_queries_received_total", counts.get("queries received", 0))
+    yield coterie_metric("coterie_query_answers_total", counts.get("answers", 0))
 
 
 def _data(peer: Peer, horizon: int) -> Iterator[Metric]:
     store = peer.store
-    yield told("coterie_store_entries", len(store.entries))
-    yield told("coterie_store_writes_total", store.context.last(store.replica))
-    yield told("coterie_log_events", sum(map(len, store.log.values())))
-    yield told("coterie_log_limit_events", horizon)
-    yield told("coterie_converged", peer.converged())
-    yield told("coterie_comparisons_total", store.comparer.compared)
-    yield told("coterie_repaired_entries_total", store.comparer.repaired)
+    yield coterie_metric("coterie_store_entries", len(store.entries))
+    yield coterie_metric("coterie_store_writes_total", store.context.last(store.replica))
+    yield coterie_metric("coterie_log_events", sum(map(len, store.log.values())))
+    yield coterie_metric("coterie_log_limit_events", horizon)
+    yield coterie_metric("coterie_converged", peer.converged())
+    yield coterie_metric("coterie_comparisons_total", store.comparer.compared)
+    yield coterie_metric("coterie_repaired_entries_total", store.comparer.repaired)
 
 
 def _sharded(node: Node) -> Iterator[Metric]:
     shards = node.shards()
     counts = {"held": shards.held, "lacking": shards.lacking, "moving": shards.moving}
-    yield told("coterie_shards", counts, "state")
-    yield told("coterie_sharded_entries", shards.entries)
-    yield told("coterie_sharded_bytes", shards.bytes)
+    yield coterie_metric("coterie_shards", counts, "state")
+    yield coterie_metric("coterie_sharded_entries", shards.entries)
+    yield coterie_metric("coterie_sharded_bytes", shards.bytes)
 
 
 def _sizes(sizes: Mapping[str, int | None]) -> Iterator[Metric]:
@@ -226,24 +235,26 @@ def _sizes(sizes: Mapping[str, int | None]) -> Iterator[Metric]:
     ):
         size = sizes[key]
         if size is not None:
-            yield told(name, size)
+            yield coterie_metric(name, size)
 
 
 def _disk(disk: Disk) -> Iterator[Metric]:
-    yield told("coterie_disk_commit_seconds", disk.commits)
+    yield coterie_metric("coterie_disk_commit_seconds", disk.commits)
     if disk.committed_at is not None:
         ago = trio.current_time() - disk.committed_at
-        yield told("coterie_disk_last_commit_timestamp_seconds", round(time.time() - ago, 3))
+        yield coterie_metric(
+            "coterie_disk_last_commit_timestamp_seconds", round(time.time() - ago, 3)
+        )
 
 
 MEDIA_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-"""The text format that every version of Prometheus reads."""
+"""The text exposition format, which every version of Prometheus supports."""
 
 METHODS = ("GET", "HEAD", "POST", "PUT", "DELETE")
-"""The methods that are counted by name: a client may send any word."""
+"""Methods that get their own label value. Clients can send any method, so the rest are grouped."""
 
 OTHER = "other"
-"""Stands for any other method, and for a path without a route."""
+"""Label value for a method outside `METHODS`, and for a path that matches no route."""
 
 
 class ScrapeRoutes(Resource):
@@ -251,18 +262,18 @@ class ScrapeRoutes(Resource):
         super().__init__(node)
         self._certificates = certificates
         self._requests: Counter[tuple[str, str, str]] = Counter()
-        """The answers that have begun, by method, route and status."""
+        """Number of responses started, by method, route and status code."""
 
     @route("GET /metrics", "read")
-    @described(answer=str, media="text/plain")
+    @described(response=str, media_type="text/plain")
     async def metrics(self, _: Request) -> Response:
-        """All metrics, as they are now."""
+        """Get all metrics in the Prometheus text format."""
         expiry = None if self._certificates is None else self._certificates.expiry()
         text = text_format(metrics(self.node, self._requests, expiry))
         return Response(text, headers={"Content-Type": MEDIA_TYPE})
 
-    def counted(self, app: ASGIApp) -> ASGIApp:
-        """An application whose answers are counted, and traced if set."""
+    def with_metrics(self, app: ASGIApp) -> ASGIApp:
+        """Wrap `app` to count its responses, and to trace its requests if tracing is enabled."""
 
         async def serve(scope: Scope, receive: Receive, send: Send) -> None:
             async def count(message: Message) -> None:
@@ -287,73 +298,78 @@ Values = (
     | Mapping[tuple[str, str], float]
     | Mapping[tuple[str, str, str], float]
 )
-"""One value, or one for each value of a label, of two or of three."""
+"""A single value, or a mapping from one, two or three label values to a value."""
 
-ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
-"""How a label has what ends it."""
+LABEL_ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
 
-PROCESS = Path("/proc/self")
-"""What Linux tells of this process."""
+PROC_SELF = Path("/proc/self")
 
 
 class Metric(NamedTuple):
-    """One metric with all of its samples."""
+    """A metric family and its samples."""
 
     name: str
     kind: str
-    meaning: str
+    help_text: str
     samples: list[tuple[str, float]]
-    """What follows the name in each line, and the value."""
+    """Pairs of the text that follows the metric name (suffix and labels) and the value."""
 
 
-def metric(name: str, meaning: str, values: Values | Histogram, *labels: str) -> Metric:
-    """A metric: the times of a histogram, in seconds; a counter, which only grows while the process
-    runs, and is called a total; or a gauge, which goes up and down.
+def metric(name: str, help_text: str, values: Values | Histogram, *labels: str) -> Metric:
+    """Build a metric, inferring its type.
+
+    A `Histogram` of nanoseconds becomes a histogram in seconds. Any other metric is a counter if
+    `name` ends in ``_total``, and a gauge otherwise.
     """
     if not isinstance(values, Histogram):
         kind = "counter" if name.endswith("_total") else "gauge"
-        return Metric(name, kind, meaning, _samples(values, labels))
+        return Metric(name, kind, help_text, _samples(values, labels))
     bounds = [*(str(bound / NS) for bound in BOUNDS), "+Inf"]
     counts = [*accumulate(values.counts)]
     samples: list[tuple[str, float]] = [
         (f'_bucket{{le="{bound}"}}', count) for bound, count in zip(bounds, counts, strict=True)
     ]
     samples += ("_count", counts[-1]), ("_sum", values.total / NS)
-    return Metric(name, "histogram", meaning, samples)
+    return Metric(name, "histogram", help_text, samples)
 
 
 def text_format(metrics: Iterable[Metric]) -> bytes:
-    """Metrics in the text format."""
+    """Serialize `metrics` in the Prometheus text exposition format."""
     lines: list[str] = []
-    for name, kind, meaning, samples in metrics:
-        lines += f"# HELP {name} {meaning}", f"# TYPE {name} {kind}"
+    for name, kind, help_text, samples in metrics:
+        lines += f"# HELP {name} {help_text}", f"# TYPE {name} {kind}"
         lines += [f"{name}{rest} {_number(value)}" for rest, value in samples]
     return "\n".join([*lines, ""]).encode()
 
 
-def process() -> Iterator[Metric]:
-    """The metrics of this process that have the same names everywhere; none without `/proc`."""
+def process_metrics() -> Iterator[Metric]:
+    """Yield the standard ``process_*`` metrics, or nothing on a system without `/proc`."""
     with suppress(OSError):
-        fields = (PROCESS / "stat").read_text("utf-8", "replace").rpartition(")")[2].split()
-        clock = os.sysconf("SC_CLK_TCK")
-        booted = next(
+        fields = (PROC_SELF / "stat").read_text("utf-8", "replace").rpartition(")")[2].split()
+        ticks_per_second = os.sysconf("SC_CLK_TCK")
+        boot_time = next(
             int(line.split()[1])
-            for line in (PROCESS.parent / "stat").read_text().splitlines()
+            for line in (PROC_SELF.parent / "stat").read_text().splitlines()
             if line.startswith("btime ")
         )
         resident = int(fields[21]) * os.sysconf("SC_PAGE_SIZE")
-        began = booted + int(fields[19]) / clock
-        used = (int(fields[11]) + int(fields[12])) / clock
-        yield metric("process_virtual_memory_bytes", "Virtual memory.", int(fields[20]))
-        yield metric("process_resident_memory_bytes", "Resident memory.", resident)
-        yield metric("process_start_time_seconds", "When the process started, in Unix time.", began)
-        yield metric("process_cpu_seconds_total", "User and system CPU time.", used)
-        yield metric("process_open_fds", "Open file descriptors.", len(os.listdir(PROCESS / "fd")))
-        import resource  # only Unix has it
+        start_time = boot_time + int(fields[19]) / ticks_per_second
+        cpu_seconds = (int(fields[11]) + int(fields[12])) / ticks_per_second
+        yield metric("process_virtual_memory_bytes", "Virtual memory size.", int(fields[20]))
+        yield metric("process_resident_memory_bytes", "Resident memory size.", resident)
+        yield metric(
+            "process_start_time_seconds", "Process start time, in Unix seconds.", start_time
+        )
+        yield metric("process_cpu_seconds_total", "User and system CPU time.", cpu_seconds)
+        yield metric(
+            "process_open_fds", "Open file descriptors.", len(os.listdir(PROC_SELF / "fd"))
+        )
+        # This module exists only on Unix.
+        import resource
 
-        most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        most_told = math.inf if most == resource.RLIM_INFINITY else most
-        yield metric("process_max_fds", "The most that may be open.", most_told)
+        fd_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        max_fds = math.inf if fd_limit == resource.RLIM_INFINITY else fd_limit
+        yield metric("process_max_fds", "Maximum number of open file descriptors.", max_fds)
 
 
 def _samples(values: Values, labels: tuple[str, ...]) -> list[tuple[str, float]]:
@@ -361,10 +377,10 @@ def _samples(values: Values, labels: tuple[str, ...]) -> list[tuple[str, float]]
         return [("", values)]
     samples = []
     for key, value in values.items():
-        texts = (key,) if isinstance(key, str) else key
+        label_values = (key,) if isinstance(key, str) else key
         pairs = (
-            f'{label}="{word.translate(ESCAPES)}"'
-            for label, word in zip(labels, texts, strict=True)
+            f'{label}="{label_value.translate(LABEL_ESCAPES)}"'
+            for label, label_value in zip(labels, label_values, strict=True)
         )
         samples.append((f"{{{','.join(pairs)}}}", value))
     return samples
@@ -373,4 +389,5 @@ def _samples(values: Values, labels: tuple[str, ...]) -> list[tuple[str, float]]
 def _number(value: float) -> str:
     if not math.isfinite(value):
         return "NaN" if math.isnan(value) else f"{value:+}".replace("inf", "Inf")
-    return str(+value)  # a truth is 0 or 1
+    # Unary plus converts a bool to 0 or 1.
+    return str(+value)

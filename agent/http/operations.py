@@ -1,12 +1,13 @@
-"""What can be done to the replicated data: each operation on each type, in one table.
+"""The table of all operations on each replicated data type.
 
-The routes of the data with their permissions and their description, the verbs of the command, what
-it completes, and the words of the audit log are made of it.
+The table drives the data routes with their permissions and OpenAPI descriptions, the CLI
+subcommands with their shell completion, and the action names in the audit log.
 
-An operation calls the method of its name of the value. Where that is not enough, `MapRoutes` and
-the others in this folder have a method of that name, and `cli/subcommands/data.py` a function.
+By default, an operation calls the method of the same name on the value. An operation that needs
+more has a method of the same name in a `TypeRoutes` subclass such as `MapRoutes`, and a function in
+`cli/subcommands/data.py`.
 
-The command loads this for its help. So it imports neither the types nor a server.
+The CLI imports this module to print its help, so it must not import the CRDTs or the server.
 """
 
 from __future__ import annotations
@@ -16,181 +17,189 @@ from typing import Any, NamedTuple
 
 from coterie.agent.http.requests.schemas import (
     COUNT,
-    TIME,
+    DURATION,
     Schema,
+    array_of,
     fields,
-    listed,
     mapping,
-    only,
+    only_fields,
     schema,
 )
 
 ANY, BOOLEAN = schema(Any), schema(bool)
 AMOUNT = {"type": "integer", "minimum": -(2**63) + 1, "maximum": 2**63 - 1}
-NATURAL = {"type": "integer", "minimum": 0, "maximum": 2**63 - 1}
-MEMBER = {"type": "string", "minLength": 1, "maxLength": 64}
+NON_NEGATIVE = {"type": "integer", "minimum": 0, "maximum": 2**63 - 1}
+MEMBER_NAME = {"type": "string", "minLength": 1, "maxLength": 64}
 
 
 class Operation(NamedTuple):
-    """One thing that can be done to the values of a type."""
+    """An operation on the values of one data type."""
 
     name: str
-    """The method of the value, and the action of the command."""
+    """Name of the value's method and of the CLI action."""
     request: str
-    """The method over HTTP, and what follows the name in the path."""
+    """The HTTP method, optionally followed by the part of the path that comes after the name."""
     body: Schema | None = None
-    """What it takes."""
+    """Schema of the request body."""
     opposite: str = ""
-    """The method and the action for a negative number, or for `false`."""
-    text: str = ""
-    """The description over HTTP. Where there is none, a method has it in its docstring."""
-    answer: Schema | None = None
-    """What is answered; unless given, what a client gets for the value."""
+    """The method and CLI action that correspond to a negative number or `false` in the body."""
+    description: str = ""
+    """The OpenAPI description. If empty, the docstring of the handler method is used."""
+    response: Schema | None = None
+    """Schema of the response. Defaults to `DataType.response`."""
     query: Mapping[str, Any] = {}
-    """The parameters that it knows beside those of all writes."""
+    """Query parameters, in addition to the parameters that every write accepts."""
     prints: bool = False
-    """Whether the command prints the value after it."""
+    """Whether the CLI prints the resulting value."""
     help: str = ""
-    """The help of the command."""
+    """Help text of the CLI action."""
     not_in: Mapping[str, str] = {}
-    """Why the `command` or `grpc` has no action or field of that name."""
+    """Maps `command` (the CLI) or `grpc` to the reason why that interface omits this operation."""
 
 
-class Type(NamedTuple):
-    """What can be done to the values of one type."""
+class DataType(NamedTuple):
+    """A replicated data type and its operations."""
 
     path: str
-    """Where they are over HTTP."""
+    """The path segment after ``/v1/``."""
     help: str
-    """The help of the command."""
-    answer: Schema
-    """What a client gets for a value."""
+    """Help text of the CLI subcommand."""
+    response: Schema
+    """Schema of a value's representation."""
     operations: Sequence[Operation]
 
 
-TEXTS = listed(str)
+TEXTS = array_of(str)
 YES = {"const": True}
 
 CHANGES: Mapping[str, tuple[Schema, str]] = {
-    "increment": (AMOUNT, "add to a counter, or subtract from it"),
-    "reset": (YES, "set a counter to 0"),
+    "increment": (AMOUNT, "add to or subtract from a counter"),
+    "reset": (YES, "reset a counter to 0"),
     "flag": (BOOLEAN, "turn a flag on or off: true or false"),
     "register": (ANY, "set a register"),
-    "mvregister": (ANY, "set a register that keeps concurrent values"),
-    "add": (TEXTS, "add a text to a set"),
-    "remove": (TEXTS, "remove a text from a set"),
-    "delete": (YES, "delete all that is there"),
+    "mvregister": (ANY, "set a multi-value register"),
+    "add": (TEXTS, "add a string to a set"),
+    "remove": (TEXTS, "remove a string from a set"),
+    "delete": (YES, "delete everything under the keys"),
 }
-"""What can happen to a value within an ormap: what it takes, and the help of the command."""
+"""Operations on a value nested in an ormap, with the schema of the argument and the CLI help."""
 
-DEPTH_MAX = 64
-"""The most keys that lead to a value over HTTP: JSON of more levels is refused by many readers."""
+MAX_PATH_DEPTH = 64
+"""Maximum number of keys in an ormap path. Many JSON parsers reject deeper nesting."""
 
-PATH = {"type": "array", "items": schema(str), "minItems": 1, "maxItems": DEPTH_MAX}
-CHANGE = {"oneOf": [only(path=PATH, **{name: takes}) for name, (takes, _) in CHANGES.items()]}
+PATH = {"type": "array", "items": schema(str), "minItems": 1, "maxItems": MAX_PATH_DEPTH}
+CHANGE = {"oneOf": [only_fields(path=PATH, **{name: body}) for name, (body, _) in CHANGES.items()]}
 
-TTL = {"ttl": TIME}
+TTL = {"ttl": DURATION}
 UPDATED = fields(updated=COUNT)
 
 DELETE = Operation(
-    "delete", "DELETE", answer=fields(dropped=str),
-    text="Remove what this member has seen under a name; 404 when there is nothing.",
+    "delete", "DELETE", response=fields(dropped=str),
+    description="Delete the value as seen by this member. Returns 404 if it does not exist.",
 )  # fmt: skip
-"""For types whose values are one thing. The others have `clear`."""
+"""The delete operation of scalar types. Collections have `clear` instead."""
 
-TYPES: Mapping[str, Type] = {
-    "counter": Type(
-        "counters", "numbers that all members can change at the same time", fields(value=int), [
-            Operation("get", "GET", text="The value as this member knows it."),
+TYPES: Mapping[str, DataType] = {
+    "counter": DataType(
+        "counters", "counters that all members can update concurrently", fields(value=int), [
+            Operation("get", "GET", description="Get the counter's value at this member."),
             DELETE,
             Operation("reset", "POST /reset", prints=True,
-                text="Set the counter to 0; increments that this member has not seen yet stay."),
-            Operation("increment", "POST", only(increment=AMOUNT), "decrement", prints=True,
-                text='Add ``{"increment": n}``; a negative n is subtracted.'),
+                description="Reset the counter to 0. Increments that this member has not seen yet"
+                " are kept."),
+            Operation("increment", "POST", only_fields(increment=AMOUNT), "decrement", prints=True,
+                description='Add n to the counter. The body is ``{"increment": n}``, and n may be'
+                ' negative.'),
         ]),
-    "gcounter": Type(
-        "gcounters", "numbers that only grow", fields(value=NATURAL), [
-            Operation("get", "GET", text="The sum of all increments that this member has seen."),
-            DELETE,
-            Operation("increment", "POST", only(increment=NATURAL), prints=True,
-                text='Add ``{"increment": n}``, from 0: this counter never goes down.'),
-        ]),
-    "bounded": Type(
-        "bounded", "numbers that are never below zero, at any member",
-        fields(value=NATURAL, rights=NATURAL), [
+    "gcounter": DataType(
+        "gcounters", "grow-only counters", fields(value=NON_NEGATIVE), [
             Operation("get", "GET",
-                text="The value, and how much of it this member may take without asking others."),
+                description="Get the sum of all increments that this member has seen."),
             DELETE,
-            Operation("increment", "POST", only(increment=AMOUNT), "decrement", prints=True,
-                text='Add ``{"increment": n}``. A negative n is taken, or 409 if this member has'
-                " fewer rights: the counter is never below 0 at any member."),
-            Operation("transfer", "POST /transfer", only(amount=NATURAL, to=MEMBER),
-                help="let another member take so many",
-                text="Pass ``amount`` rights to the member ``to``; 409 if this one has fewer."),
+            Operation("increment", "POST", only_fields(increment=NON_NEGATIVE), prints=True,
+                description='Add n to the counter. The body is ``{"increment": n}``, and n must not'
+                ' be negative.'),
         ]),
-    "flag": Type(
-        "flags", "on or off; a concurrent enable wins over a disable", fields(value=bool), [
-            Operation("get", "GET", text="Whether the flag is on."),
+    "bounded": DataType(
+        "bounded", "counters that never go below zero at any member",
+        fields(value=NON_NEGATIVE, rights=NON_NEGATIVE), [
+            Operation("get", "GET",
+                description="Get the counter's value and this member's rights. The rights are the"
+                " amount that this member can subtract without coordination."),
+            DELETE,
+            Operation("increment", "POST", only_fields(increment=AMOUNT), "decrement", prints=True,
+                description='Add n to the counter. The body is ``{"increment": n}``. A negative n'
+                " returns 409 if this member has too few rights, so the counter never goes below 0"
+                " at any member."),
+            Operation("transfer", "POST /transfer",
+                only_fields(amount=NON_NEGATIVE, to=MEMBER_NAME),
+                help="transfer rights to another member",
+                description="Transfer ``amount`` rights to the member ``to``. Returns 409 if this"
+                " member has too few rights."),
+        ]),
+    "flag": DataType(
+        "flags", "boolean flags; an enable wins over a concurrent disable", fields(value=bool), [
+            Operation("get", "GET", description="Get whether the flag is enabled."),
             DELETE,
             Operation("enable", "PUT", BOOLEAN, "disable",
-                text="Turn the flag on or off: the body is ``true`` or ``false``."),
+                description="Enable or disable the flag. The body is ``true`` or ``false``."),
         ]),
-    "register": Type(
-        "registers", "single values, of which the latest wins", fields(value=Any), [
-            Operation("get", "GET", text="The latest value; null when there is none."),
+    "register": DataType(
+        "registers", "single values; the last write wins", fields(value=Any), [
+            Operation("get", "GET", description="Get the latest value, or null if it is unset."),
             DELETE,
             Operation("set", "PUT", ANY, query=TTL,
-                text="Set the register to the body, a bare JSON value."),
+                description="Set the register. The body is the JSON value itself."),
         ]),
-    "mvregister": Type(
-        "mvregisters", "single values, of which concurrent ones are all kept",
-        fields(value=listed(Any)), [
+    "mvregister": DataType(
+        "mvregisters", "multi-value registers, which keep all concurrent writes",
+        fields(value=array_of(Any)), [
             Operation("get", "GET",
-                text="All values that were set at the same time: one, unless members did not know"
-                " of each other's writes; none when it was never set."),
+                description="Get the current values. The list has several values after concurrent"
+                " writes, and is empty if the register was never set."),
             DELETE,
             Operation("set", "PUT", ANY,
-                text="Replace all values that this member has seen by the body, a bare JSON value."
-                " With ``If-Match`` only if these are the ones that the client has read."),
+                description="Replace all values that this member has seen. The body is the JSON"
+                " value itself. Use ``If-Match`` to replace only values that the client has read."),
         ]),
-    "set": Type(
-        "sets", "sets in which a concurrent add wins over a remove", fields(value=listed(Any)), [
-            Operation("get", "GET", text="All elements, in canonical order."),
+    "set": DataType(
+        "sets", "sets; an add wins over a concurrent remove", fields(value=array_of(Any)), [
+            Operation("get", "GET", description="Get all elements in canonical order."),
             Operation("clear", "DELETE"),
-            Operation("has", "GET /{element:text}", answer=fields(value=str),
-                not_in={"grpc": "Get has all elements"}),
+            Operation("has", "GET /{element:text}", response=fields(value=str),
+                not_in={"grpc": "Get returns all elements"}),
             Operation("add", "PUT /{element:text}", query=TTL),
             Operation("remove", "DELETE /{element:text}"),
-            Operation("update", "PUT", TEXTS, query=TTL, answer=UPDATED,
+            Operation("update", "PUT", TEXTS, query=TTL, response=UPDATED,
                 not_in=dict.fromkeys(("command", "grpc"), "`add` takes several elements")),
         ]),
-    "map": Type(
-        "maps", "maps in which the later write of a key wins", fields(value=mapping(Any)), [
+    "map": DataType(
+        "maps", "maps; the last write to each key wins", fields(value=mapping(Any)), [
             Operation("get", "GET",
                 query={"prefix": str, "start": str, "stop": str, "limit": COUNT}),
-            Operation("put", "PUT /{key:text}", ANY, query=TTL, answer=fields(value=Any)),
-            Operation("delete", "DELETE /{key:text}", answer=fields(value=Any)),
+            Operation("put", "PUT /{key:text}", ANY, query=TTL, response=fields(value=Any)),
+            Operation("delete", "DELETE /{key:text}", response=fields(value=Any)),
             Operation("clear", "DELETE", not_in={"grpc": "Drop does the same"}),
-            Operation("update", "PUT", mapping(Any), query=TTL, answer=UPDATED,
+            Operation("update", "PUT", mapping(Any), query=TTL, response=UPDATED,
                 not_in={"grpc": "`put` takes several entries"}),
-            Operation("get_key", "GET /{key:text}", answer=fields(value=Any),
+            Operation("get_key", "GET /{key:text}", response=fields(value=Any),
                 not_in={"command": "`get` takes a key", "grpc": "GetEntries takes a range"}),
         ]),
-    "ormap": Type(
-        "ormaps", "maps of counters, sets, registers, flags and further maps",
+    "ormap": DataType(
+        "ormaps", "maps of counters, sets, registers, flags and nested maps",
         fields(value=mapping(Any)), [
-            Operation("get", "GET", help="print all, or what is under the keys",
-                text="All values in the map, those of maps within it as objects."),
-            Operation("get_part", "GET /{path:keys}", answer=fields(type=str, value=Any),
-                not_in={"command": "`get` takes keys", "grpc": "Get has all values"}),
-            Operation("change", "POST", {"oneOf": [CHANGE, listed(CHANGE)]}, answer=UPDATED,
+            Operation("get", "GET", help="print the map, or the value under the keys",
+                description="Get all values in the map. Nested maps appear as objects."),
+            Operation("get_part", "GET /{path:keys}", response=fields(type=str, value=Any),
+                not_in={"command": "`get` takes keys", "grpc": "Get returns all values"}),
+            Operation("change", "POST", {"oneOf": [CHANGE, array_of(CHANGE)]}, response=UPDATED,
                 not_in={"command": "`CHANGES` are actions", "grpc": "a Change has a path"}),
             Operation("clear", "DELETE",
                 not_in={"command": "`delete` without keys", "grpc": "Drop does the same"}),
-            Operation("delete", "DELETE /{path:keys}", answer=fields(value=Any),
-                help="delete what is under the keys, or all"),
+            Operation("delete", "DELETE /{path:keys}", response=fields(value=Any),
+                help="delete the value under the keys, or the entire map"),
         ]),
 }  # fmt: skip
-"""All types by their names, which are also the verbs of the command, and the fields of a `Change`
-over gRPC.
+"""All data types by name. The names are also the CLI subcommands and the fields of the gRPC
+`Change` message.
 """

@@ -1,8 +1,11 @@
-"""Services and their checks.
+"""Routes for service registration, service discovery and health checks.
 
-What is registered here belongs to this agent: another one refuses to change it, and names the agent
-that can. A check by HTTP, TCP or gRPC asks from here, so whoever may write can have the agent call
-any address that it reaches. Commands are for the operator's settings alone.
+An instance belongs to the agent at which it was registered. Any other agent rejects changes to the
+instance and names the agent that owns it.
+
+HTTP, TCP and gRPC checks connect from the agent, so a client with write access can make the agent
+connect to any address it can reach. Command checks can be defined only in the agent's
+configuration.
 """
 
 from __future__ import annotations
@@ -15,16 +18,23 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from coterie.agent.http.requests.bodies import (
-    Stream,
-    answer,
-    flag,
-    long_answer,
-    read_described,
+    StreamResponse,
+    collection_response,
+    json_response,
+    query_flag,
+    read_validated,
     to_json,
 )
-from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
-from coterie.agent.http.requests.schemas import COUNT, described, fields, listed, mapping, only
+from coterie.agent.http.requests.schemas import (
+    COUNT,
+    array_of,
+    described,
+    fields,
+    mapping,
+    only_fields,
+)
 from coterie.agent.http.requests.serializers import (
     CHECK,
     INSTANCE,
@@ -33,44 +43,50 @@ from coterie.agent.http.requests.serializers import (
     instance_object,
     machine_check_objects,
 )
-from coterie.agent.http.requests.streams import stream
-from coterie.node import internal_api as inner
+from coterie.agent.http.requests.streams import sse_response
+from coterie.node import internal_api
 from coterie.node import service_definitions as definitions
 from coterie.node.discovery.instances import Instance, NoSuchService
 from coterie.node.subscriptions import YET, Nothing, Reader
 
-REPORT = only("output", status=STATUS, output=str)
-"""What a program says of itself."""
+REPORT = only_fields("output", status=STATUS, output=str)
+"""The body with which an application reports the status of a check."""
 
-SERVICE = fields(name=str, tags=listed(str), instances=COUNT, healthy=COUNT)
+SERVICE = fields(name=str, tags=array_of(str), instances=COUNT, healthy=COUNT)
 
 
 class ServiceRoutes(Resource):
     @route("GET /v1/services", "read")
     @described(
         query={"own": bool, "watch": bool},
-        answer=fields(
-            "services", "instances", services=listed(SERVICE), instances=listed(INSTANCE)
+        response=fields(
+            "services", "instances", services=array_of(SERVICE), instances=array_of(INSTANCE)
         ),
         may_stream=True,
     )
     async def names(self, request: Request) -> Response:
-        """All services, with the number of their instances and of the healthy ones; with
-        ``?own=true`` the instances that were registered at this agent; with ``?watch=true`` a
-        stream of the names of those that change, which begins with all.
+        """List all services with their numbers of total and healthy instances. With ``?own=true``,
+        list the instances registered at this agent instead. With ``?watch=true``, stream the names
+        of all services and then the names of services that change.
         """
-        if flag(request, "own"):
-            return long_answer(map(instance_object, self.node.services.own()), list, "instances")
-        self._check_heard()
-        if flag(request, "watch"):
-            reader = Changes(self.node.services.names())
-            inner.until_left(self.node, reader)
-            return stream(reader, self.node.services.follow(reader.notice))
-        return long_answer(self._summaries(), list, "services")
+        if query_flag(request, "own"):
+            return collection_response(
+                map(instance_object, self.node.services.own()), list, "instances"
+            )
+        self._require_synced()
+        if query_flag(request, "watch"):
+            reader = ServiceChanges(self.node.services.names())
+            internal_api.until_left(self.node, reader)
+            return sse_response(reader, self.node.services.follow(reader.notice))
+        return collection_response(self._summaries(), list, "services")
 
-    def _check_heard(self) -> None:
-        """503 while this agent may not know the services of others: clients keep what they have."""
-        if reason := inner.unheard(self.node):
+    def _require_synced(self) -> None:
+        """Raise a 503 `Problem` while this agent's view of other members' services may be partial.
+
+        An error makes clients keep their cached instances, whereas an empty list would replace
+        them.
+        """
+        if reason := internal_api.unheard(self.node):
             raise Problem(503, reason)
 
     def _summaries(self) -> Iterator[dict[str, Any]]:
@@ -82,119 +98,121 @@ class ServiceRoutes(Resource):
     @route("GET /v1/services/{name:text}", "read", "name")
     @described(
         query={"healthy": bool, "tag": str, "watch": bool},
-        answer=fields(instances=listed(INSTANCE)),
+        response=fields(instances=array_of(INSTANCE)),
         may_stream=True,
     )
     async def instances(self, request: Request) -> Response:
-        """The instances of a service; with ``?healthy=true`` those that take requests, near ones
-        first; with ``?tag=`` those that have it; with ``?watch=true`` a stream, of all as they are
-        now, and again after each change.
+        """List the instances of a service. ``?healthy=true`` selects the instances that can take
+        requests, nearest first, and ``?tag=`` filters by tag. With ``?watch=true``, stream the full
+        list now and after every change.
         """
-        self._check_heard()
+        self._require_synced()
         name, tags = request.path_params["name"], request.query_params.getlist("tag")
-        if flag(request, "watch"):
-            with refusals():
-                return stream(self.node.services.watch(name))
-        if flag(request, "healthy"):
+        if query_flag(request, "watch"):
+            with translate_errors():
+                return sse_response(self.node.services.watch(name))
+        if query_flag(request, "healthy"):
             found = self.node.services.healthy(name, tags)
         else:
             found = [i for i in self.node.services.instances(name) if set(tags) <= set(i.tags)]
-        return long_answer(map(instance_object, found), list, "instances")
+        return collection_response(map(instance_object, found), list, "instances")
 
     @route("PUT /v1/services/{name:text}/{id:text}", "write", "name")
-    @described(body={"type": "object"}, answer=INSTANCE)
+    @described(body={"type": "object"}, response=INSTANCE)
     async def register(self, request: Request) -> Response:
-        """Register an instance at this agent, or replace it."""
-        body = await read_described(request)
-        with refusals():
-            described = definitions.service_of({**body, **request.path_params})
-            if any(check.kind == "command" for check in described.checks):
+        """Register or replace a service instance at this agent."""
+        body = await read_validated(request)
+        with translate_errors():
+            definition = definitions.service_of({**body, **request.path_params})
+            if any(check.kind == "command" for check in definition.checks):
                 raise Problem(403, definitions.NO_COMMANDS)
-            return answer(instance_object(self.node.services.offer(described)))
+            return json_response(instance_object(self.node.services.offer(definition)))
 
     @route("DELETE /v1/services/{name:text}/{id:text}", "write", "name")
-    @described(answer=fields(name=str, id=str))
+    @described(response=fields(name=str, id=str))
     async def deregister(self, request: Request) -> Response:
-        """Deregister an instance of this agent."""
-        instance = self._own(request)
+        """Deregister a service instance from this agent."""
+        instance = self._local_instance(request)
         self.node.services.deregister(instance.id)
-        return answer(request.path_params)
+        return json_response(request.path_params)
 
     @route("PUT /v1/services/{name:text}/{id:text}/maintenance", "write", "name")
-    @described(body=only(reason=str), answer=INSTANCE)
+    @described(body=only_fields(reason=str), response=INSTANCE)
     async def maintain(self, request: Request) -> Response:
-        """Take an instance of this agent out of what is healthy."""
-        return self._maintained(request, (await read_described(request))["reason"])
+        """Put a service instance into maintenance mode. It no longer counts as healthy."""
+        return self._set_maintenance(request, (await read_validated(request))["reason"])
 
     @route("DELETE /v1/services/{name:text}/{id:text}/maintenance", "write", "name")
-    @described(answer=INSTANCE)
+    @described(response=INSTANCE)
     async def resume(self, request: Request) -> Response:
-        """Take it in again."""
-        return self._maintained(request, None)
+        """Take a service instance out of maintenance mode."""
+        return self._set_maintenance(request, None)
 
-    def _maintained(self, request: Request, reason: str | None) -> Response:
-        instance = self._own(request)
-        with refusals():
+    def _set_maintenance(self, request: Request, reason: str | None) -> Response:
+        instance = self._local_instance(request)
+        with translate_errors():
             self.node.services.maintenance(instance.id, reason)
-        return answer(instance_object(self._own(request)))
+        return json_response(instance_object(self._local_instance(request)))
 
     @route("PUT /v1/services/{name:text}/{id:text}/checks/{check:text}", "write", "name")
-    @described(body=REPORT, answer=INSTANCE)
+    @described(body=REPORT, response=INSTANCE)
     async def report(self, request: Request) -> Response:
-        """Take in what a program says of itself."""
-        body = await read_described(request)
-        instance, check = self._own(request), request.path_params["check"]
+        """Report the status of a service instance's check."""
+        body = await read_validated(request)
+        instance, check = self._local_instance(request), request.path_params["check"]
         if all(state.id != check for state in instance.checks):
             raise Problem(404, f"{instance.id!r} has no check {check!r}")
-        with refusals():
+        with translate_errors():
             self.node.services.report(check, body["status"], body.get("output", ""))
-        return answer(instance_object(self._own(request)))
+        return json_response(instance_object(self._local_instance(request)))
 
-    def _own(self, request: Request) -> Instance:
-        """The instance of this agent that a request is about: 404 when there is none, and 409 when
-        another agent has it.
+    def _local_instance(self, request: Request) -> Instance:
+        """Return the instance named in the path, which must be registered at this agent.
+
+        Raises a 404 `Problem` if the instance does not exist, or a 409 if a different agent owns
+        it.
         """
         name, instance = request.path_params["name"], request.path_params["id"]
         try:
             found = self.node.services.one(instance)
         except NoSuchService as error:
-            status, why = 404 if error.member is None else 409, str(error)
-            others = [each.id for each in self.node.services.own() if each.name == name]
-            if others and error.member is None:
-                why += f"; try: the id {others[0]!r}"
-            raise Problem(status, why, member=error.member) from None
+            status, detail = 404 if error.member is None else 409, str(error)
+            local_ids = [each.id for each in self.node.services.own() if each.name == name]
+            if local_ids and error.member is None:
+                detail += f"; try: use the id {local_ids[0]!r}"
+            raise Problem(status, detail, member=error.member) from None
         if found.name != name:
-            why = f"{instance!r} is an instance of {found.name!r}, not of {name!r}"
-            raise Problem(404, f"{why}; try: {found.name!r} with the id {instance!r}")
+            detail = f"{instance!r} is an instance of {found.name!r}, not of {name!r}"
+            raise Problem(404, f"{detail}; try: use {found.name!r} with the id {instance!r}")
         return found
 
     @route("GET /v1/sd/prometheus", "read")
     @described(
         query={"service": str, "tag": str},
-        answer=listed(fields(targets=listed(str), labels=mapping(str))),
+        response=array_of(fields(targets=array_of(str), labels=mapping(str))),
     )
     async def prometheus(self, request: Request) -> Response:
-        """All instances with a port, as Prometheus' `http_sd_configs` reads them; with
-        ``?service=`` and ``?tag=`` those alone.
+        """List all instances with a port as Prometheus scrape targets. The format is for
+        `http_sd_configs`. ``?service=`` and ``?tag=`` filter the instances.
         """
-        self._check_heard()
+        self._require_synced()
         names, tags = (request.query_params.getlist(name) for name in ("service", "tag"))
 
-        async def texts() -> AsyncGenerator[str, None]:
-            before = "["
+        async def generate() -> AsyncGenerator[str, None]:
+            separator = "["
             for name in names or self.node.services.names():
                 found = [i for i in self.node.services.instances(name) if set(tags) <= set(i.tags)]
-                targets = [target(instance) for instance in found if instance.port]
+                targets = [prometheus_target(instance) for instance in found if instance.port]
                 if targets:
-                    yield before + to_json(targets)[1:-1]
-                    before = ","
-            yield "[]" if before == "[" else "]"
+                    yield separator + to_json(targets)[1:-1]
+                    separator = ","
+            yield "[]" if separator == "[" else "]"
 
-        return Stream(texts(), "application/json")
+        return StreamResponse(generate(), "application/json")
 
 
-class Changes(Reader[dict[str, Any]]):
-    """The names of the services that change. A slow client gets those of a while at once."""
+class ServiceChanges(Reader[dict[str, Any]]):
+    """A subscription to the names of changed services. Changes are coalesced for a slow client."""
 
     def __init__(self, names: Iterable[str]) -> None:
         super().__init__()
@@ -203,13 +221,13 @@ class Changes(Reader[dict[str, Any]]):
         self.news.set()
 
     def notice(self, name: str) -> None:
-        """A service has changed; or, with an empty text, the list of all, which is no service."""
+        """Record a change to the service `name`. An empty name means the catalog and is ignored."""
         if name:
             self._names[name] = None
             self.news.set()
 
     def poll(self) -> dict[str, Any] | Nothing:
-        """What has changed since the last item."""
+        """Return the services that changed since the previous item, or `YET` if there are none."""
         if self._closed:
             raise StopAsyncIteration
         self.news.clear()
@@ -218,9 +236,10 @@ class Changes(Reader[dict[str, Any]]):
         return {"kind": "services", "names": sorted(names)} if names or first else YET
 
 
-def target(instance: Instance) -> dict[str, Any]:
-    """An instance as a target of Prometheus. Labels that begin so are for relabelling, and gone
-    after that.
+def prometheus_target(instance: Instance) -> dict[str, Any]:
+    """Convert `instance` to a Prometheus target group.
+
+    Labels with the ``__meta_`` prefix are available for relabeling and are dropped afterward.
     """
     host = f"[{instance.address}]" if ":" in instance.address else instance.address
     labels = {
@@ -241,74 +260,77 @@ MAINTENANCE = fields(maintenance={"type": ["string", "null"]})
 
 
 class MachineCheckRoutes(Resource):
-    """The checks of machines, which count for all services there. Those of this agent's machine can
-    be changed here, and no others.
+    """Routes for host-level checks, which affect every service on the host.
+
+    An agent lists the checks of all hosts, but can change only the checks of its own host.
     """
 
     @route("GET /v1/checks", "read")
-    @described(answer=fields(checks=listed(MACHINE_CHECK)))
+    @described(response=fields(checks=array_of(MACHINE_CHECK)))
     async def all(self, _: Request) -> Response:
-        """The checks of the machines of all members."""
-        found, members = self.node.services.machine_checks(), inner.peer(self.node).services
+        """List the host-level checks of all members."""
+        found, members = self.node.services.machine_checks(), internal_api.peer(self.node).services
         checks = [
             {"member": name, **check}
             for name in sorted(found)
             if (member := members.member(name)) is not None and found[name]
             for check in machine_check_objects(member, found[name])
         ]
-        return answer({"checks": checks})
+        return json_response({"checks": checks})
 
     @route("PUT /v1/checks/{id:text}", "write")
-    @described(body={"type": "object"}, answer=MACHINE_CHECK)
+    @described(body={"type": "object"}, response=MACHINE_CHECK)
     async def add(self, request: Request) -> Response:
-        """Add a check of this agent's machine, or replace it."""
-        body = await read_described(request)
-        with refusals():
-            described = definitions.with_id(body, request.path_params["id"])
-            if definitions.machine_check(described).kind == "command":
+        """Add or replace a check of this agent's host."""
+        body = await read_validated(request)
+        with translate_errors():
+            definition = definitions.with_id(body, request.path_params["id"])
+            if definitions.machine_check(definition).kind == "command":
                 raise Problem(403, definitions.NO_COMMANDS)
-            self.node.services.add_check(None, described)
-        return answer(self._own(request))
+            self.node.services.add_check(None, definition)
+        return json_response(self._local_check(request))
 
     @route("DELETE /v1/checks/{id:text}", "write")
-    @described(answer=MACHINE_CHECK)
+    @described(response=MACHINE_CHECK)
     async def remove(self, request: Request) -> Response:
-        """Remove a check of this agent's machine."""
-        check = self._own(request)
+        """Remove a check of this agent's host."""
+        check = self._local_check(request)
         self.node.services.remove_check(check["id"])
-        return answer(check)
+        return json_response(check)
 
     @route("PUT /v1/checks/{id:text}/report", "write")
-    @described(body=REPORT, answer=MACHINE_CHECK)
+    @described(body=REPORT, response=MACHINE_CHECK)
     async def report(self, request: Request) -> Response:
-        """Take in what a program says of the machine."""
-        body = await read_described(request)
-        with refusals():
+        """Report the status of a check of this agent's host."""
+        body = await read_validated(request)
+        with translate_errors():
             self.node.services.report(
-                self._own(request)["id"], body["status"], body.get("output", "")
+                self._local_check(request)["id"], body["status"], body.get("output", "")
             )
-        return answer(self._own(request))
+        return json_response(self._local_check(request))
 
     @route("PUT /v1/maintenance", "write")
-    @described(body=only(reason=str), answer=MAINTENANCE)
+    @described(body=only_fields(reason=str), response=MAINTENANCE)
     async def maintain(self, request: Request) -> Response:
-        """Take all services of this agent out of what is healthy."""
-        reason = (await read_described(request))["reason"]
-        with refusals():
+        """Put this agent's host into maintenance mode. Its services no longer count as healthy."""
+        reason = (await read_validated(request))["reason"]
+        with translate_errors():
             self.node.services.maintenance(None, reason)
-        return answer({"maintenance": reason})
+        return json_response({"maintenance": reason})
 
     @route("DELETE /v1/maintenance", "write")
-    @described(answer=MAINTENANCE)
+    @described(response=MAINTENANCE)
     async def resume(self, _: Request) -> Response:
-        """Take them in again, but for those with a maintenance of their own."""
+        """Take this agent's host out of maintenance mode. Instances that were put into maintenance
+        individually are not affected.
+        """
         self.node.services.maintenance(None, None)
-        return answer({"maintenance": None})
+        return json_response({"maintenance": None})
 
-    def _own(self, request: Request) -> dict[str, Any]:
-        """The check that a request is about; 404 when there is none."""
+    def _local_check(self, request: Request) -> dict[str, Any]:
+        """Return this host's check with the ID in the path, or raise a 404 `Problem`."""
         id_ = request.path_params["id"]
         for check in self.node.services.own_machine_checks():
             if check.id == id_:
                 return {"member": self.node.name, **check_object(check)}
-        raise Problem(404, f"the machine of {self.node.name!r} has no check {id_!r}")
+        raise Problem(404, f"the host of {self.node.name!r} has no check {id_!r}")

@@ -1,4 +1,4 @@
-"""Sharded maps over HTTP: what `node.sharded` does."""
+"""Routes for sharded maps, the HTTP counterpart of `node.sharded`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.requests.bodies import answer, number, plain, plain_key, read_json
-from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.bodies import json_response, parse_int, plain, plain_key, read_json
+from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
-from coterie.agent.http.requests.schemas import COUNT, TIME, described, fields, mapping
-from coterie.agent.http.values import ttl
+from coterie.agent.http.requests.schemas import COUNT, DURATION, described, fields, mapping
+from coterie.agent.http.values import query_ttl
 from coterie.gossip.sharding.placement import SHARDS
 from coterie.node.coordination.sharded import PAGES, TIMEOUT
 from coterie.node.errors import CopiesUnreachable
@@ -21,8 +21,7 @@ from coterie.node.errors import CopiesUnreachable
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-LIMIT = 1000
-"""The entries of a page, unless the client says otherwise."""
+DEFAULT_PAGE_ENTRIES = 1000
 
 VALUE = fields(value=Any)
 
@@ -30,87 +29,101 @@ VALUE = fields(value=Any)
 class ShardedRoutes(Resource):
     @route("GET /v1/shards", "read")
     @described(
-        answer=fields(
+        response=fields(
             copies=COUNT, held=COUNT, entries=COUNT, bytes=COUNT, lacking=COUNT, moving=COUNT
         )
     )
     async def shards(self, _: Request) -> Response:
-        """How the entries of all sharded maps are spread, as this agent sees it."""
-        return answer(asdict(self.node.shards()))
+        """Get this agent's view of how the sharded maps are distributed."""
+        return json_response(asdict(self.node.shards()))
 
     @route("GET /v1/sharded/{name:text}", "read", "name")
-    @described(query={"after": str, "limit": COUNT}, answer=fields(value=mapping(Any), next=Any))
+    @described(query={"after": str, "limit": COUNT}, response=fields(value=mapping(Any), next=Any))
     async def page(self, request: Request) -> Response:
-        """Some of the entries, in no order; `next` is the `after` for the next ones, or null."""
+        """Get one page of entries in unspecified order. Pass `next` as ``?after=`` to get the
+        following page. `next` is null on the last page.
+        """
         entries, query = self.node.sharded(request.path_params["name"]), request.query_params
-        limit = number(query.get("limit", str(LIMIT)), "limit: not a number of entries", least=1)
-        shard, key = _place(query.get("after", ""))
+        limit = parse_int(
+            query.get("limit", str(DEFAULT_PAGE_ENTRIES)),
+            "limit must be a positive integer",
+            minimum=1,
+        )
+        shard, key = _parse_cursor(query.get("after", ""))
         found = dict[str, Any]()
-        with _reaching():
+        with _shard_errors():
             for page in PAGES[shard // len(PAGES[0]) :]:
-                for place, name, value in await entries.listed(page, TIMEOUT):
-                    if place <= (shard, key):
+                for cursor, name, value in await entries.listed(page, TIMEOUT):
+                    if cursor <= (shard, key):
                         continue
                     found[plain_key(name)] = plain(value)
                     if len(found) == limit:
-                        return answer({"value": found, "next": f"{place[0]}.{place[1].hex()}"})
-        return answer({"value": found, "next": None})
+                        return json_response(
+                            {"value": found, "next": f"{cursor[0]}.{cursor[1].hex()}"}
+                        )
+        return json_response({"value": found, "next": None})
 
     @route("GET /v1/sharded/{name:text}/{key:text}", "read", "name")
-    @described(answer=VALUE)
+    @described(response=VALUE)
     async def get(self, request: Request) -> Response:
-        """The value of one key, 404 if it is absent."""
+        """Get the value of a key. Returns 404 if the key is absent."""
         name, key = request.path_params.values()
-        with _reaching():
+        with _shard_errors():
             found = await self.node.sharded(name).get_many([key])
         if key not in found:
             raise Problem(404, f"{key!r} is not in the map")
-        return answer({"value": plain(found[key])})
+        return json_response({"value": plain(found[key])})
 
     @route("PUT /v1/sharded/{name:text}/{key:text}", "write", "name")
-    @described(body=Any, query={"ttl": TIME}, answer=VALUE)
+    @described(body=Any, query={"ttl": DURATION}, response=VALUE)
     async def put(self, request: Request) -> Response:
-        """Put the body, a bare JSON value, under a key; answer when enough members have it."""
+        """Set the value of a key. The body is the JSON value itself. Responds when enough replicas
+        have the write.
+        """
         (name, key), value = request.path_params.values(), await read_json(request)
-        _unconditional(request)
-        with _reaching():
-            await self.node.sharded(name).put(key, value, ttl(request))
-        return answer({"value": value})
+        _reject_conditional_headers(request)
+        with _shard_errors():
+            await self.node.sharded(name).put(key, value, query_ttl(request))
+        return json_response({"value": value})
 
     @route("DELETE /v1/sharded/{name:text}/{key:text}", "write", "name")
-    @described(answer=VALUE)
+    @described(response=VALUE)
     async def delete(self, request: Request) -> Response:
-        """Delete a key, also an absent one."""
+        """Delete a key. Deleting an absent key succeeds."""
         name, key = request.path_params.values()
-        _unconditional(request)
-        with _reaching():
+        _reject_conditional_headers(request)
+        with _shard_errors():
             await self.node.sharded(name).delete(key)
-        return answer({"value": None})
+        return json_response({"value": None})
 
 
-def _unconditional(request: Request) -> None:
-    """Refuse conditions: no agent knows whether they hold at all copies, or what others did."""
+def _reject_conditional_headers(request: Request) -> None:
+    """Raise a 400 `Problem` if the request is conditional or has an idempotency key.
+
+    No agent knows whether a precondition holds at every replica, or which requests other agents
+    have executed.
+    """
     for header in ("If-Match", "If-None-Match", "Idempotency-Key"):
         if header in request.headers:
-            raise Problem(400, f"writes of a sharded map take no {header}")
+            raise Problem(400, f"writes to a sharded map do not support {header}")
 
 
 @contextmanager
-def _reaching() -> Iterator[None]:
-    """Answer with 503 where the copies are out of reach."""
+def _shard_errors() -> Iterator[None]:
+    """Convert exceptions like `translate_errors`, and unreachable replicas to a 503 `Problem`."""
     try:
-        with refusals():
+        with translate_errors():
             yield
     except CopiesUnreachable as error:
         raise Problem(503, str(error)) from None
 
 
-def _place(after: str) -> tuple[int, bytes]:
-    """A shard and a key in it, after which a page begins."""
+def _parse_cursor(after: str) -> tuple[int, bytes]:
+    """Return the shard and key after which the requested page starts."""
     shard, _, key = after.partition(".")
     if not after:
         return 0, b""
     try:
         return range(SHARDS)[int(shard)], bytes.fromhex(key)
     except (ValueError, IndexError):
-        raise Problem(400, f"after: {after!r} is not the `next` of an answer") from None
+        raise Problem(400, f"after must be the `next` of a previous page, got {after!r}") from None

@@ -1,9 +1,9 @@
-"""What the routes of all types of data share: how a value is opened, changed and listed.
+"""Logic shared by the routes of all data types: opening, writing and listing values.
 
-Reads and writes need local memory alone, so they are answered during any partition. A write with
-``?acks=N|majority|all&timeout=SECONDS`` is answered when so many members hold it, or at the
-time-out with 503 and the number that was reached; the write stays in both cases. Clients repeat a
-request after 503: `idempotency` is there for that.
+Reads and writes use only local memory, so they succeed during any partition. A write with
+``?acks=N|majority|all&timeout=SECONDS`` responds once enough members have acknowledged it. If the
+timeout expires first, the response is a 503 with the number of members reached, and the write is
+not rolled back. Clients retry after a 503, which the `idempotency` module makes safe.
 """
 
 from __future__ import annotations
@@ -17,32 +17,37 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.operations import ANY, MEMBER, TYPES, Operation
-from coterie.agent.http.requests import idempotency as conditions
+from coterie.agent.http.operations import ANY, MEMBER_NAME, TYPES, Operation
 from coterie.agent.http.requests.bodies import (
     acks,
-    answer,
-    duration,
-    long_answer,
+    collection_response,
+    json_response,
     plain,
-    read_described,
+    query_duration,
+    read_validated,
 )
-from coterie.agent.http.requests.idempotency import CarriedOut, tagged
-from coterie.agent.http.requests.problems import Problem, refusals
-from coterie.agent.http.requests.routing import Need, Resource, RouteFor, check_is_whole, route
+from coterie.agent.http.requests.idempotency import IdempotencyCache, check_preconditions, with_etag
+from coterie.agent.http.requests.problems import Problem, translate_errors
+from coterie.agent.http.requests.routing import (
+    Need,
+    Resource,
+    RouteFor,
+    reject_ambiguous_dot_path,
+    route,
+)
 from coterie.agent.http.requests.schemas import Schema, described, fields, mapping
 from coterie.crdt import CrdtError, InsufficientRights, MVRegister, Replicated
 from coterie.crdt.keys import close, encode_key
-from coterie.crdt.schema import TYPES as KINDS
+from coterie.crdt.schema import TYPES as CRDT_TYPES
 from coterie.crdt.store import DROPPED, INTERNAL
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.errors import SyncTimeout
 from coterie.node.node import Node
 
-ACKS_TIMEOUT = 5.0
+DEFAULT_ACK_TIMEOUT_SECONDS = 5.0
 
-ENTRIES_AT_ONCE = 200
-"""Entries that are written before other tasks run, which takes some milliseconds."""
+ENTRIES_PER_SLICE = 200
+"""Number of entries to write before yielding to other tasks. A slice takes a few milliseconds."""
 
 T = TypeVar("T")
 R = TypeVar("R", bound=Replicated)
@@ -52,60 +57,62 @@ Change = Callable[[], object]
 
 
 class Values(Resource):
-    """The values of one node, as the routes open and change them."""
+    """Type-independent routes, and the write path that all data routes share."""
 
-    def __init__(self, node: Node, carried_out: CarriedOut) -> None:
+    def __init__(self, node: Node, idempotency_cache: IdempotencyCache) -> None:
         super().__init__(node)
-        self.carried_out = carried_out
-        self.shown: dict[type[Replicated], Callable[[Any], Response]] = {}
-        """What a client gets for a value of each type."""
+        self.idempotency_cache = idempotency_cache
+        self.renderers: dict[type[Replicated], Callable[[Any], Response]] = {}
+        """For each type, the function that builds the representation of a value."""
 
-    # All types.
+    # Routes for values of any type.
 
     @route("GET /v1/names", "read", "?prefix")
-    @described(query={"prefix": str}, answer=fields(names=mapping(str)))
-    async def names(self, request: Request, only: type[Replicated] | None = None) -> Response:
-        """The names in use that begin with ``?prefix=``, each with its type."""
-        await inner.sort(self.node)
-        with refusals():
-            types = inner.peer(self.node).store.types(request.query_params.get("prefix", ""))
-            pairs = ((name, kind.NAME) for name, kind in types if only in (None, kind))
-            return long_answer(pairs, dict, "names")
+    @described(query={"prefix": str}, response=fields(names=mapping(str)))
+    async def names(self, request: Request, only_type: type[Replicated] | None = None) -> Response:
+        """List the names in use and their types. ``?prefix=`` filters the names."""
+        await internal_api.sort(self.node)
+        with translate_errors():
+            types = internal_api.peer(self.node).store.types(request.query_params.get("prefix", ""))
+            pairs = ((name, kind.NAME) for name, kind in types if only_type in (None, kind))
+            return collection_response(pairs, dict, "names")
 
     @route("DELETE /v1/names/{name:text}", "write", "name")
-    @described(writes=True, answer=fields(dropped=str))
+    @described(writes=True, response=fields(dropped=str))
     async def drop(self, request: Request) -> Response:
-        """Remove everything under a name that this member has seen, whatever its type; 404 when
-        there is nothing.
+        """Delete everything under a name that this member has seen, regardless of type. Returns 404
+        if the name is not in use.
         """
-        await inner.sort(self.node)
-        name = name_of(request)
+        await internal_api.sort(self.node)
+        name = path_name(request)
         changes: list[Change] = [partial(self.node.drop, name)]
-        with refusals():
-            steps = inner.active_peer(self.node).store.count(close(encode_key(name))) // DROPPED
-        changes[:0] = [partial(inner.drop_some, self.node, name)] * steps
-        absent = f"there is nothing under {name!r}"
+        with translate_errors():
+            slice_count = (
+                internal_api.active_peer(self.node).store.count(close(encode_key(name))) // DROPPED
+            )
+        changes[:0] = [partial(internal_api.drop_some, self.node, name)] * slice_count
+        not_found = f"there is nothing under {name!r}"
         return await self.write(
             request,
             changes,
             lambda: {"dropped": name},
             read=lambda: self._read(request),
-            absent=absent,
+            not_found=not_found,
         )
 
-    # One value.
+    # Access to a single value.
 
     def _read(self, request: Request) -> Response:
-        """What a client gets for the name in the path, whatever its type."""
-        kind = type_of(self.node, name_of(request))
+        """Return the representation of the value named in the path, regardless of its type."""
+        kind = type_of(self.node, path_name(request))
         if kind is None:
-            raise Problem(404, f"there is nothing under {name_of(request)!r}")
-        return self.shown[kind](self.open(request, kind))
+            raise Problem(404, f"there is nothing under {path_name(request)!r}")
+        return self.renderers[kind](self.open(request, kind))
 
     def open(self, request: Request, kind: type[R]) -> R:
-        """The value that the path names; 409 when the name has another type."""
+        """Open the value named in the path, or raise a 409 `Problem` if its type is not `kind`."""
         try:
-            return self.node.open_value(name_of(request), kind)
+            return self.node.open_value(path_name(request), kind)
         except CrdtError as error:
             raise Problem(409, str(error)) from None
         except (TypeError, ValueError) as error:
@@ -116,120 +123,132 @@ class Values(Resource):
         request: Request,
         changes: Iterable[Change],
         content: Callable[[], Mapping[str, Any] | None] = lambda: None,
-        whole: Callable[[], Response] | None = None,
+        respond: Callable[[], Response] | None = None,
         *,
         read: Callable[[], Response],
-        absent: str = "",
+        not_found: str = "",
     ) -> Response:
-        """Make changes, once for each ``Idempotency-Key``, and answer when as many members hold
-        them as the request asks for.
+        """Apply `changes` once per ``Idempotency-Key``, wait for the requested acks, and respond.
 
-        The answer is the `content`, which repetitions get again; or `whole`, which is made anew for
-        them, because it is long or would outlive the value. `read` is what a client gets at this
-        path, for conditions. A `KeyError` means that there is nothing to change: 404, `absent`.
+        Args:
+            request: The write request.
+            changes: The slices of the write. Other tasks run between slices.
+            content: Builds the response body, which is cached and replayed for retries.
+            respond: Builds the response instead of `content`, and runs again for each retry. Use it
+                for a response that is large, or whose cached copy could outlive the value.
+            read: Returns the current representation at this path, for evaluating preconditions.
+            not_found: Detail of the 404 that is returned if a change raises `KeyError`.
         """
-        query, wishes = request.query_params, _wishes(request)
+        query, preferences = request.query_params, _preferences(request)
         wanted = acks(query["acks"]) if "acks" in query else None
-        timeout = duration(request, "timeout", ACKS_TIMEOUT)
+        timeout = query_duration(request, "timeout", DEFAULT_ACK_TIMEOUT_SECONDS)
 
-        async def act() -> Mapping[str, Any] | None:
-            note, name = await self.carried_out.note(request), name_of(request)
-            conditions.check(request, read, lambda: type_of(self.node, name) is not None)
-            with refusals(absent):
-                for change, following in pairwise(chain(changes, [None])):
-                    assert change is not None, "only the end is none"
-                    if following is None and note is not None:
+        async def execute() -> Mapping[str, Any] | None:
+            publish, name = await self.idempotency_cache.publisher(request), path_name(request)
+            check_preconditions(request, read, lambda: type_of(self.node, name) is not None)
+            with translate_errors(not_found):
+                for change, next_change in pairwise(chain(changes, [None])):
+                    assert change is not None, "only the final lookahead is None"
+                    # Batch the last slice with the idempotency record, so that no other agent
+                    # receives the record without the change.
+                    if next_change is None and publish is not None:
                         with self.node.batch():
                             change()
-                            note(done := content())
+                            publish(done := content())
                         return done
-                    with inner.looking(self.node):
+                    with internal_api.looking(self.node):
                         change()
-                    if following is not None:
-                        await inner.sort(self.node)
+                    if next_change is not None:
+                        await internal_api.sort(self.node)
                         await trio.lowlevel.checkpoint()
             return content()
 
-        written = await self.carried_out.once(request, act)
+        written = await self.idempotency_cache.execute_once(request, execute)
         try:
             if wanted is not None:
                 await self.node.sync(acks=wanted, timeout=timeout)
         except SyncTimeout as error:
-            held: dict[str, Any] = {
+            progress: dict[str, Any] = {
                 "reached": error.reached,
                 "wanted": error.wanted,
                 "missing": error.missing,
             }
-            if "respond-async" in wishes:
-                return answer(held, 202)
-            detail = f"{error}; the write stays and goes on replicating"
-            raise Problem(503, detail, **held) from None
-        if "return=minimal" in wishes:
+            if "respond-async" in preferences:
+                return json_response(progress, 202)
+            detail = f"{error}; the write is not rolled back and continues to replicate"
+            raise Problem(503, detail, **progress) from None
+        if "return=minimal" in preferences:
             return Response(status_code=204, headers={"Preference-Applied": "return=minimal"})
-        return answer(written or content() or {}) if whole is None else whole()
+        return json_response(written or content() or {}) if respond is None else respond()
 
 
 def type_of(node: Node, name: str) -> type[Replicated] | None:
-    """The type of a name, if it is in use."""
-    types = inner.peer(node).store.types(name)  # those that begin so, in order
+    """Return the type of the value `name`, or None if the name is not in use."""
+    # This is a prefix search in sorted order, so an exact match comes first.
+    types = internal_api.peer(node).store.types(name)
     return next((kind for found, kind in islice(types, 1) if found == name), None)
 
 
-def name_of(request: Request) -> str:
-    """The name in the path; 400 for those of coterie itself."""
+def path_name(request: Request) -> str:
+    """Return the name in the path, or raise a 400 `Problem` if it is reserved for internal use."""
     name = str(request.path_params["name"])
     if name.startswith(INTERNAL):
-        raise Problem(400, f"names that begin with {INTERNAL!r} are coterie's own")
+        raise Problem(400, f"names that begin with {INTERNAL!r} are reserved for coterie")
     return name
 
 
-def steps(items: Iterable[T], write: Callable[[list[T]], object]) -> Iterator[Change]:
-    """Changes that each write some of the items."""
+def sliced_changes(items: Iterable[T], write: Callable[[list[T]], object]) -> Iterator[Change]:
+    """Split `items` into changes that each pass up to `ENTRIES_PER_SLICE` items to `write`."""
     rest = iter(items)
-    while part := list(islice(rest, ENTRIES_AT_ONCE)):
+    while part := list(islice(rest, ENTRIES_PER_SLICE)):
         yield partial(write, part)
 
 
-async def check_all(items: Iterable[T], check: Callable[[T], object]) -> None:
-    """Check all items before any is written; other tasks run in between."""
+async def validate_all(items: Iterable[T], check: Callable[[T], object]) -> None:
+    """Call `check` on every item, yielding to other tasks between slices.
+
+    Validating first prevents an invalid item from leaving a sliced write half applied.
+    """
     for number, item in enumerate(items, 1):
         check(item)
-        if number % ENTRIES_AT_ONCE == 0:
+        if number % ENTRIES_PER_SLICE == 0:
             await trio.lowlevel.checkpoint()
 
 
-def ttl(request: Request) -> float | None:
-    """The time after which a write ends."""
-    return duration(request, "ttl", None)
+def query_ttl(request: Request) -> float | None:
+    """Return the `ttl` query parameter in seconds, or None if it is absent."""
+    return query_duration(request, "ttl", None)
 
 
-def check_stays(request: Request) -> None:
-    """Refuse a `ttl` where there is nothing that could end."""
-    if ttl(request) is not None:
-        what = "only elements, entries, registers and whole names end by themselves"
-        raise Problem(400, f"ttl: {what}")
+def reject_ttl(request: Request) -> None:
+    """Raise a 400 `Problem` if the request has a `ttl`, for operations that cannot expire."""
+    if query_ttl(request) is not None:
+        reason = "only elements, entries, registers and entire names can expire"
+        raise Problem(400, f"ttl is not supported here: {reason}")
 
 
-def _wishes(request: Request) -> set[str]:
-    """The preferences in the ``Prefer`` headers (RFC 7240), without their parameters."""
+def _preferences(request: Request) -> set[str]:
+    """Return the preferences in the ``Prefer`` headers (RFC 7240), without their parameters."""
     if "prefer" not in request.headers:
         return set()
-    wishes = ",".join(request.headers.getlist("prefer")).lower().split(",")
-    return {wish.partition(";")[0].replace(" ", "").replace('"', "") for wish in wishes}
+    preferences = ",".join(request.headers.getlist("prefer")).lower().split(",")
+    return {
+        preference.partition(";")[0].replace(" ", "").replace('"', "") for preference in preferences
+    }
 
 
 class TypeRoutes:
-    """The handlers for the values of one type.
+    """The handlers for one data type, generated from its entry in `TYPES`.
 
-    An operation is carried out by the method of its name here; if there is none, by that of the
-    value itself.
+    An operation is handled by the method of the same name in this class. If there is no such
+    method, a default handler calls the method of the same name on the value.
     """
 
     def __init__(self, values: Values, name: str) -> None:
         self.values = values
         self.type = TYPES[name]
-        self.kind: Any = next(kind for kind in KINDS.values() if name == kind.NAME)
-        values.shown[self.kind] = self.shown
+        self.kind: Any = next(kind for kind in CRDT_TYPES.values() if name == kind.NAME)
+        values.renderers[self.kind] = self.render
 
     def routes(self) -> list[RouteFor]:
         return [
@@ -238,76 +257,82 @@ class TypeRoutes:
         ]
 
     def _route(self, operation: Operation) -> RouteFor:
-        """The route of an operation, whose handler looks for a name: so keys are sorted before."""
+        """Build the route for `operation`.
+
+        Every handler looks up a name, so the route first brings the key index up to date.
+        """
         method, _, rest = operation.request.partition(" ")
-        handler: Handler = getattr(self, operation.name, None) or self._calling(operation)
+        handler: Handler = getattr(self, operation.name, None) or self._default_handler(operation)
 
         @described(
-            answer=operation.answer or self.type.answer,
+            response=operation.response or self.type.response,
             body=operation.body,
             query=operation.query,
             writes=method != "GET",
         )
         async def handle(request: Request) -> Response:
-            await inner.sort(self.values.node)
+            await internal_api.sort(self.values.node)
             return await handler(request)
 
-        handle.__doc__ = operation.text or handler.__doc__
+        handle.__doc__ = operation.description or handler.__doc__
         path = f"/v1/{self.type.path}/{{name:text}}{rest}"
         return RouteFor(path, handle, method, Need("read" if method == "GET" else "write", "name"))
 
     def open(self, request: Request) -> Any:
-        """The value that the path names."""
+        """Open the value named in the path."""
         return self.values.open(request, self.kind)
 
-    def shown(self, value: Any) -> Response:
-        """What a client gets for a value."""
-        return answer(_content(value))
+    def render(self, value: Any) -> Response:
+        """Return the representation of `value`, which is the response to a GET."""
+        return json_response(_content(value))
 
-    @described(query={"prefix": str}, answer=fields(names=mapping(str)))
+    @described(query={"prefix": str}, response=fields(names=mapping(str)))
     async def names(self, request: Request) -> Response:
-        """The names of this type that begin with ``?prefix=``."""
+        """List the names of this type. ``?prefix=`` filters the names."""
         return await self.values.names(request, self.kind)
 
     async def get(self, request: Request) -> Response:
-        """The value."""
-        return tagged(request, self.shown(self.open(request)))
+        """Get the value."""
+        return with_etag(request, self.render(self.open(request)))
 
     async def delete(self, request: Request) -> Response:
-        """Remove what is under the name."""
+        """Delete the value."""
+        # Opening the value rejects a name that has a different type.
         self.open(request)
         return await self.values.drop(request)
 
-    async def emptied(
+    async def remove_all(
         self,
         request: Request,
         keys: Callable[[Any], Iterable[Any]],
         remove: Callable[[Any, Any], object],
     ) -> Response:
-        """Remove all entries of a value, and answer with what is left."""
+        """Remove all entries of a collection in slices, and respond with the resulting value."""
         value = self.open(request)
-        check_is_whole(request, lambda name: self.values.node.open_value(name, self.kind))
+        reject_ambiguous_dot_path(
+            request, lambda name: self.values.node.open_value(name, self.kind)
+        )
 
         def remove_some(part: list[Any]) -> None:
             for key in part:
                 if key in value:
                     remove(value, key)
 
-        changes, left = steps(keys(value), remove_some), partial(self.shown, value)
-        return await self.values.write(request, changes, whole=left, read=left)
+        changes, render_rest = sliced_changes(keys(value), remove_some), partial(self.render, value)
+        return await self.values.write(request, changes, respond=render_rest, read=render_rest)
 
-    def _calling(self, operation: Operation) -> Handler:
-        """A handler that gives what is in the body to the method of the value."""
+    def _default_handler(self, operation: Operation) -> Handler:
+        """Return a handler that passes the request body to the value's method for `operation`."""
 
         async def handle(request: Request) -> Response:
-            value, given, options = self.open(request), [], {}
+            value, body_values, options = self.open(request), [], {}
             if "ttl" in operation.query:
-                options["ttl"] = ttl(request)
+                options["ttl"] = query_ttl(request)
             elif operation.body is not None:
-                check_stays(request)
+                reject_ttl(request)
             if operation.body is not None:
-                given = await self._given(request, operation.body)
-            method, arguments = _method(operation, given)
+                body_values = await self._body_arguments(request, operation.body)
+            method, arguments = _resolve_method(operation, body_values)
 
             def change() -> None:
                 try:
@@ -315,30 +340,32 @@ class TypeRoutes:
                 except InsufficientRights as error:
                     raise Problem(409, str(error), rights=value.rights) from None
 
-            write = partial(self.values.write, request, [change], read=partial(self.shown, value))
-            if operation.body == ANY:  # it may be long, or end before the request is repeated
-                sent = given if self.kind is MVRegister else given[0]
-                return await write(whole=lambda: answer({"value": sent}))
+            write = partial(self.values.write, request, [change], read=partial(self.render, value))
+            # Echo arbitrary JSON instead of caching it, because it may be large or may expire
+            # before the request is retried.
+            if operation.body == ANY:
+                sent = body_values if self.kind is MVRegister else body_values[0]
+                return await write(respond=lambda: json_response({"value": sent}))
             return await write(lambda: _content(value))
 
         return handle
 
-    async def _given(self, request: Request, body: Schema) -> list[Any]:
-        """What a body has for a method."""
-        content, properties = await read_described(request), body.get("properties")
+    async def _body_arguments(self, request: Request, body: Schema) -> list[Any]:
+        """Validate the request body, and return its contents as positional arguments."""
+        content, properties = await read_validated(request), body.get("properties")
         if properties is None:
             return [content]
-        to = content["to"] if properties.get("to") == MEMBER else None
+        to = content["to"] if properties.get("to") == MEMBER_NAME else None
         if to is not None and all(member.name != to for member in self.values.node.members()):
             raise Problem(404, f"there is no member {to!r}")
         return [content[name] for name in properties]
 
 
-def _method(operation: Operation, given: list[Any]) -> tuple[str, list[Any]]:
-    """The method of the value, and what it takes."""
+def _resolve_method(operation: Operation, body_values: list[Any]) -> tuple[str, list[Any]]:
+    """Return the method name and arguments, using `operation.opposite` for negative or false."""
     if not operation.opposite:
-        return operation.name, given
-    (amount,) = given
+        return operation.name, body_values
+    (amount,) = body_values
     name = operation.opposite if amount is False or amount < 0 else operation.name
     return name, [] if isinstance(amount, bool) else [abs(amount)]
 

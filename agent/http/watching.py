@@ -1,10 +1,11 @@
-"""Changes of data as server-sent events.
+"""Streams changes to replicated data as server-sent events.
 
-The first event has all values, unless the client has seen them: after a break, a browser sends the
-`id` of the last event that it got in ``Last-Event-ID``, and the stream goes on there.
+The first event is a snapshot of the watched values, unless the client is resuming. After a
+disconnect, a browser sends the `id` of the last event it received in ``Last-Event-ID``, and the
+stream continues from there.
 
-All values can be many megabytes. So they are read and sent in parts, and the member answers others
-in between. What changes meanwhile comes after them.
+A snapshot can be many megabytes, so it is read and sent in slices, and the node keeps serving other
+work in between. Changes made during the snapshot are sent after it.
 """
 
 from __future__ import annotations
@@ -16,76 +17,83 @@ from typing import Any
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.entries import pairs
+from coterie.agent.http.entries import ormap_items
 from coterie.agent.http.requests.bodies import (
-    Stream,
-    gathered,
+    StreamResponse,
+    coalesce,
+    json_slices,
+    jsonable,
     plain,
     plain_key,
-    shown,
-    slices,
     to_json,
 )
-from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import described
-from coterie.agent.http.requests.streams import EVENTS, Long, texts
+from coterie.agent.http.requests.streams import EVENT_STREAM, LargeEvent, format_events
 from coterie.crdt import LWWMap, ORMap, ORSet, Replicated
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.subscriptions import Beginning, Change, InParts, Lagged, Snapshot, Watcher
 
 
 class WatchRoutes(Resource):
     @route("GET /v1/watch", "read", "?name|prefix")
-    @described(query={"name": str, "prefix": str}, media=EVENTS)
+    @described(query={"name": str, "prefix": str}, media_type=EVENT_STREAM)
     async def watch(self, request: Request) -> Response:
-        """The value called ``?name=``, or all whose names begin with ``?prefix=``, and then each
-        change. A client that is too slow gets all values again.
+        """Watch data for changes. Streams a snapshot of the value ``?name=``, or of all values
+        whose names start with ``?prefix=``, and then every change. A client that falls behind
+        receives a new snapshot.
         """
         name, prefix = (request.query_params.get(key) for key in ("name", "prefix"))
         if name is not None and prefix is not None:
-            raise Problem(400, "name is for one value, and prefix for several: not both")
+            raise Problem(400, "name and prefix cannot be used together")
         since = request.headers.get("last-event-id") or None
-        await inner.sort(self.node)
-        with refusals():
+        await internal_api.sort(self.node)
+        with translate_errors():
             watcher = self.node.watch(name or prefix or "", since=since)
-        return Stream(texts(Told(InParts(watcher), name), lambda: _position(watcher)), EVENTS)
+        return StreamResponse(
+            format_events(FilteredChanges(InParts(watcher), name), lambda: _position(watcher)),
+            EVENT_STREAM,
+        )
 
 
 @dataclass
-class Told(AsyncIterator[Change | Long]):
-    """What a client is told. A watcher has the changes of all names that begin like `name`."""
+class FilteredChanges(AsyncIterator[Change | LargeEvent]):
+    """The events to send to a client.
+
+    A watcher always matches names by prefix, so this filters by exact `name` if a name is given.
+    """
 
     changes: InParts
     name: str | None
 
-    async def __anext__(self) -> Change | Long:
-        """The next change, or all values."""
+    async def __anext__(self) -> Change | LargeEvent:
+        """Return the next change or snapshot."""
         while True:
             change = await anext(self.changes)
             if isinstance(change, Beginning):
-                values = (pair for pair in change.values if self._is_for(pair[0]))
-                return Long(gathered(_snapshot(values)))
-            assert not isinstance(change, Snapshot), "it is read in parts"
-            if isinstance(change, Lagged) or self._is_for(change.name):
+                values = (pair for pair in change.values if self._matches(pair[0]))
+                return LargeEvent(coalesce(_snapshot_fragments(values)))
+            assert not isinstance(change, Snapshot), "a snapshot must arrive as a Beginning"
+            if isinstance(change, Lagged) or self._matches(change.name):
                 return change
 
-    def _is_for(self, name: str) -> bool:
+    def _matches(self, name: str) -> bool:
         return self.name in (None, name)
 
 
-def _snapshot(values: Iterable[tuple[str, Replicated]]) -> Iterator[str]:
-    """The event with all values, in short texts."""
+def _snapshot_fragments(values: Iterable[tuple[str, Replicated]]) -> Iterator[str]:
+    """Yield the JSON of a snapshot event in short fragments."""
     yield '{"kind": "snapshot", "values": {'
-    before = ""
+    separator = ""
     for name, value in values:
-        yield f"{before}{to_json(name)}: "
-        yield from _value(value)
-        before = ", "
+        yield f"{separator}{to_json(name)}: "
+        yield from _value_fragments(value)
+        separator = ", "
     yield "}}"
 
 
-def _value(value: Replicated) -> Iterator[str]:
+def _value_fragments(value: Replicated) -> Iterator[str]:
     items: Iterator[Any]
     match value:
         case ORSet():
@@ -94,18 +102,18 @@ def _value(value: Replicated) -> Iterator[str]:
             opening, closing = "{", "}"
             items = ((plain_key(key), plain(entry)) for key, entry in value.walk())
         case ORMap():
-            opening, closing, items = "{", "}", pairs(value)
+            opening, closing, items = "{", "}", ormap_items(value)
         case _:
-            yield to_json(shown(value.value))
+            yield to_json(jsonable(value.value))
             return
     yield opening
-    before = ""
-    for text in slices(items, list if opening == "[" else dict):
-        yield before + text
-        before = ","
+    separator = ""
+    for text in json_slices(items, list if opening == "[" else dict):
+        yield separator + text
+        separator = ","
     yield closing
 
 
 def _position(watcher: Watcher) -> str:
-    """Where a client can go on after this event; empty in the middle of several changes."""
+    """Return the position at which a client can resume, or "" partway through a batch."""
     return watcher.position if watcher.caught_up else ""

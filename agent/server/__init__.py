@@ -1,1 +1,1 @@
-"""The HTTP server of an agent: connections, what precedes each request, and all routes."""
+"""The agent's HTTP server: connection handling, HTTP/1.1, HTTP/2, middleware and route assembly."""

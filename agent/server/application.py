@@ -1,17 +1,17 @@
-"""The agent's HTTP interface: a Starlette application over one `Node`.
+"""Assembles and serves the agent's HTTP API, a Starlette application on top of one `Node`.
 
-``/healthz`` is a liveness check, for a supervisor that restarts processes that hang. It is 200 as
-long as the event loop runs, however busy it is, and says nothing about the cluster.
+``/healthz`` is the liveness probe, for a supervisor that restarts hung processes. It returns 200 as
+long as the event loop is running, however busy, and does not depend on the state of the cluster.
 
-``/readyz`` is a readiness check, for a load balancer or a rolling start: the next member may be
-restarted when this one is ready. It is 200 once all other members count the node as alive and the
-data that they held then has arrived; or after ten seconds in which nothing answered. With a data
-directory, all that the node holds then has to be on the disk too. Else it is 503, and says what is
-missing. It is 503 while the node leaves.
+``/readyz`` is the readiness probe, for a load balancer or a rolling restart: once this member is
+ready, the next member can be restarted. It returns 200 when all other members consider the node
+alive and the data they held at that time has arrived, or when no member has responded for ten
+seconds. With a data directory, that data must also be on disk. Otherwise it returns 503 with the
+reason. It also returns 503 while the node is leaving.
 
-The agent answers programs of its own machine, but not web pages in a browser there: see `Entrance`.
-With tokens, it answers whoever has one: see `Need`.
-Probes may come from other machines, at an address for them alone.
+Without tokens, the agent serves programs on its own host, but not web pages running in a browser
+there (see `RequestMiddleware`). With tokens, it serves any client whose token permits the request
+(see `Need`). Probes from other hosts can use the separate health listener.
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ from coterie.agent.http.keyring import KeyRoutes
 from coterie.agent.http.members import DiagnosisRoutes, MemberRoutes
 from coterie.agent.http.messaging import MessagingRoutes
 from coterie.agent.http.metrics import ScrapeRoutes
-from coterie.agent.http.requests.bodies import answer, read_described
-from coterie.agent.http.requests.idempotency import CarriedOut
+from coterie.agent.http.requests.bodies import json_response, read_validated
+from coterie.agent.http.requests.idempotency import IdempotencyCache
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Resource, Routing, route
-from coterie.agent.http.requests.schemas import described, fields, listed, only
+from coterie.agent.http.requests.schemas import array_of, described, fields, only_fields
 from coterie.agent.http.services import MachineCheckRoutes, ServiceRoutes
 from coterie.agent.http.sharded import ShardedRoutes
 from coterie.agent.process.listeners import Listeners
-from coterie.agent.server.auditing import AuditRoutes, audited
+from coterie.agent.server.auditing import AuditRoutes, with_audit_log
 from coterie.agent.server.connections import IDLE_SECONDS, ListenerOptions, Server
-from coterie.agent.server.middleware import Entrance, refuse_plain
+from coterie.agent.server.middleware import RequestMiddleware, reject_plaintext
 from coterie.agent.server.openapi import OpenApiRoutes
 from coterie.gossip import Address
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.node import Node
 
-PROBED = ("/healthz", "/readyz", "/metrics", "/grpc.health.v1.Health/Check")
-"""The paths that are answered at the address for probes, as far as the agent has them."""
+HEALTH_LISTENER_PATHS = ("/healthz", "/readyz", "/metrics", "/grpc.health.v1.Health/Check")
+"""The only paths that the health listener serves."""
 
 
 class AgentRoutes(Resource):
@@ -65,29 +65,31 @@ class AgentRoutes(Resource):
         self.stop = stop
 
     @route("GET /healthz", "read", "*")
-    @described(answer=fields(status=str))
+    @described(response=fields(status=str))
     async def healthz(self, _: Request) -> Response:
-        """Always 200: an answer at all shows that the event loop runs."""
-        return answer({"status": "ok"})
+        """Check liveness. The status is always 200, because any response shows that the event loop
+        is running.
+        """
+        return json_response({"status": "ok"})
 
     @route("GET /readyz", "read", "*")
-    @described(answer=fields(status=str, reason=str))
+    @described(response=fields(status=str, reason=str))
     async def readyz(self, _: Request) -> Response:
-        """Whether the node can take traffic; see the module's docstring."""
+        """Check whether the node is ready for traffic. Returns 503 with the reason if it is not."""
         if self.node.phase != "running":
             raise Problem(503, f"the node is {self.node.phase}")
         readiness = self.node.readiness
         if not readiness.ready:
             raise Problem(503, readiness.reason)
-        return answer({"status": "ready", "reason": readiness.reason})
+        return json_response({"status": "ready", "reason": readiness.reason})
 
     @route("GET /v1/status", "read")
-    @described(answer=fields(name=str, id=str, address=str, phase=str, digest=str))
+    @described(response=fields(name=str, id=str, address=str, phase=str, digest=str))
     async def status(self, _: Request) -> Response:
-        """The agent's name and addresses, and the cluster as seen from here."""
-        digest = await inner.digest(self.node)
-        members = inner.members(self.node)
-        return answer(
+        """Get the agent's name and addresses, and its view of the cluster."""
+        digest = await internal_api.digest(self.node)
+        members = internal_api.members(self.node)
+        return json_response(
             {
                 "name": self.node.name,
                 "id": self.node.id,
@@ -100,53 +102,60 @@ class AgentRoutes(Resource):
                 "members": Counter(member.state for member in members),
                 "quorum": asdict(self.node.quorum),
                 "statistics": asdict(self.node.statistics()),
-                "data": inner.usage(self.node),
+                "data": internal_api.usage(self.node),
                 "version": __version__,
             }
         )
 
     @route("GET /v1/digest", "read")
-    @described(answer=fields(digest=str))
+    @described(response=fields(digest=str))
     async def digest(self, _: Request) -> Response:
-        """Equal on two agents exactly when their states are equal."""
-        return answer({"digest": await inner.digest(self.node)})
+        """Get the digest of the replicated data. Two agents have equal digests exactly when their
+        states are equal.
+        """
+        return json_response({"digest": await internal_api.digest(self.node)})
 
     @route("POST /v1/leave", "admin")
-    @described(answer=fields(name=str, phase=str))
+    @described(response=fields(name=str, phase=str))
     async def leave(self, _: Request) -> Response:
-        """Leave the cluster. The agent ends after the answer."""
+        """Leave the cluster. The agent exits after sending the response."""
         await self.node.leave()
-        response = answer({"name": self.node.name, "phase": self.node.phase})
+        response = json_response({"name": self.node.name, "phase": self.node.phase})
         response.background = BackgroundTask(self._stop)
         return response
 
-    async def _stop(self) -> None:  # a plain function would be run in a thread
+    # This is async because Starlette would run a synchronous function in a thread.
+    async def _stop(self) -> None:
         self.stop()
 
     @route("PUT /v1/faults", "admin")
-    @described(body=only(block=listed(str)), answer=fields(block=listed(str)))
+    @described(body=only_fields(block=array_of(str)), response=fields(block=array_of(str)))
     async def faults(self, request: Request) -> Response:
-        """``{"block": ["host:port", …]}``: exchange no datagrams with these any more."""
+        """Block datagrams to and from the listed addresses. The body is ``{"block": ["host:port",
+        …]}``. Requires ``--fault-injection``.
+        """
         if not self.node.config.fault_injection:
             raise Problem(403, "this agent was not started with --fault-injection")
-        block = (await read_described(request))["block"]
+        block = (await read_validated(request))["block"]
         try:
             self.node.block([Address.parse(text) for text in block])
         except ValueError as error:
-            raise Problem(400, f"'block' has to be a list of host:port: {error}") from None
-        return answer({"block": block})
+            raise Problem(400, f"'block' must be a list of host:port: {error}") from None
+        return json_response({"block": block})
 
 
-GRACE_SECONDS = 1.0
-"""Seconds that answers under way have when the agent ends. Streams end with the node, but a client
-that stands still, like a suspended `coterie monitor`, does not take the end of its one.
+SHUTDOWN_GRACE_SECONDS = 1.0
+"""Time that in-flight responses get to finish at shutdown. Streams end when the node leaves, but a
+stalled client, such as a suspended `coterie monitor`, never reads the end of its stream.
 """
 
-SPARE_FILES = 128
-"""Descriptors that connections leave to the rest of the process."""
+RESERVED_FDS = 128
+"""File descriptors that API connections must leave for the rest of the process."""
 
-PROBES_MAX = 16
-"""Connections for probes, which take some of these: probes are answered when all others wait."""
+MAX_PROBE_CONNECTIONS = 16
+"""Connection limit of the health listener. Its connections use reserved descriptors, so probes
+succeed even when the API is at its connection limit.
+"""
 
 
 async def serve_http(
@@ -159,14 +168,16 @@ async def serve_http(
     stop: Callable[[], None],
     until: Callable[[], Awaitable[None]],
 ) -> None:
-    """Answer requests until `until()` returns, then end those under way. `stop` ends the agent
-    after ``POST /v1/leave``.
+    """Serve HTTP on `listeners` until `until()` returns, then shut down gracefully.
+
+    `stop` is called to stop the agent after ``POST /v1/leave``.
     """
-    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    server, for_probes = (
-        Server(room, IDLE_SECONDS) for room in (max(files - SPARE_FILES, files // 2), PROBES_MAX)
+    fd_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    server, probe_server = (
+        Server(capacity, IDLE_SECONDS)
+        for capacity in (max(fd_limit - RESERVED_FDS, fd_limit // 2), MAX_PROBE_CONNECTIONS)
     )
-    scrapes, carried_out = ScrapeRoutes(node, certificates), CarriedOut(node)
+    scrapes, idempotency_cache = ScrapeRoutes(node, certificates), IdempotencyCache(node)
     async with trio.open_nursery() as nursery:
         async with trio.open_nursery() as running:
             resources = (
@@ -174,9 +185,9 @@ async def serve_http(
                 scrapes,
                 KeyRoutes(node),
                 MemberRoutes(node),
-                DataRoutes(node, carried_out),
+                DataRoutes(node, idempotency_cache),
                 BackupRoutes(node),
-                MessagingRoutes(node, carried_out),
+                MessagingRoutes(node, idempotency_cache),
                 CoordinationRoutes(node, running),
                 LimitRoutes(node),
                 CacheRoutes(node),
@@ -190,21 +201,28 @@ async def serve_http(
             )
             routes = [each for resource in resources for each in resource.routes()]
             routes += [*OpenApiRoutes([*routes]).routes(), *GrpcRoutes(node).routes()]
-            app = audited(Routing(routes), node)
-            probes = Routing(each for each in routes if each.path in PROBED)
-            # Who may open the Unix socket needs no token.
-            for listener, taking, entrance, tls in (
-                (listeners.http, server, Entrance(app, tokens=tokens), certificates),
-                (listeners.local, server, Entrance(app, anyone=True), None),
-                (listeners.health, for_probes, Entrance(probes, anyone=True, bodies=False), None),
+            app = with_audit_log(Routing(routes), node)
+            probes = Routing(each for each in routes if each.path in HEALTH_LISTENER_PATHS)
+            # The Unix socket needs no token, because its file permissions control access.
+            for listener, acceptor, middleware, tls in (
+                (listeners.http, server, RequestMiddleware(app, tokens=tokens), certificates),
+                (listeners.local, server, RequestMiddleware(app, allow_all=True), None),
+                (
+                    listeners.health,
+                    probe_server,
+                    RequestMiddleware(probes, allow_all=True, accepts_bodies=False),
+                    None,
+                ),
             ):
                 if listener is not None:
-                    options = ListenerOptions(nursery, scrapes.counted(entrance), tls, refuse_plain)
-                    running.start_soon(taking.accept, listener, options)
+                    options = ListenerOptions(
+                        nursery, scrapes.with_metrics(middleware), tls, reject_plaintext
+                    )
+                    running.start_soon(acceptor.accept, listener, options)
             running.start_soon(server.close_idle)
-            running.start_soon(for_probes.close_idle)
+            running.start_soon(probe_server.close_idle)
             await until()
             running.cancel_scope.cancel()
-        server.end()
-        for_probes.end()
-        nursery.cancel_scope.deadline = trio.current_time() + GRACE_SECONDS
+        server.shutdown()
+        probe_server.shutdown()
+        nursery.cancel_scope.deadline = trio.current_time() + SHUTDOWN_GRACE_SECONDS

@@ -1,6 +1,6 @@
-"""The audit log over HTTP: the requests that go into it, and the question who changed something.
+"""Middleware that writes HTTP requests to the audit log, and the route that searches the log.
 
-Only an agent with an audit log imports `agent/auditing/log.py`, and does so when it starts.
+`agent/auditing/log.py` is imported only if the audit log is enabled, and then at startup.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coterie.agent.http.operations import TYPES
-from coterie.agent.http.requests.bodies import answer, number, once, parse_json
+from coterie.agent.http.requests.bodies import json_response, parse_int, parse_json, replay_body
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import USER, Resource, route, who
-from coterie.agent.http.requests.schemas import COUNT, described, fields, listed
+from coterie.agent.http.requests.schemas import COUNT, array_of, described, fields
 from coterie.node.node import Node
 
 if TYPE_CHECKING:
     from coterie.agent.auditing.log import Audit
 
 
-READS = ("GET", "HEAD", "OPTIONS")
+SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
 
-UNNOTED = ("limit",)
-"""What is used so often that a line for each use would hide all others."""
+UNAUDITED_KINDS = ("limit",)
+"""Resource kinds that are used so often that their records would drown out everything else."""
 
-WORDS = {
+ACTION_NAMES = {
     **{
         ("POST", data.path): operation.name
         for data in TYPES.values()
@@ -45,19 +45,22 @@ WORDS = {
     ("PUT", "sets"): "add",
     ("DELETE", "sets"): "remove",
 }
-"""What a method does to a resource, where its name does not say it."""
+"""The action to log for a method and resource, where the method name is not descriptive enough."""
 
-IN_BODY = {"/v1/erase": ("name", "key"), "/v1/broadcast": ("topic",), "/v1/query": ("topic",)}
-"""The fields with names and keys, of requests that have them in their body."""
+BODY_NAME_FIELDS = {
+    "/v1/erase": ("name", "key"),
+    "/v1/broadcast": ("topic",),
+    "/v1/query": ("topic",),
+}
+"""For routes that take the name and key in the body, the fields that hold them."""
 
-RECORDS = 100
-"""How many records are answered unless ``limit`` says otherwise."""
+DEFAULT_RECORD_LIMIT = 100
 
-RECORDS_MAX = 10_000
+MAX_RECORD_LIMIT = 10_000
 
 
-def audited(app: ASGIApp, node: Node) -> ASGIApp:
-    """An application that notes each request for a change; without an audit log, itself."""
+def with_audit_log(app: ASGIApp, node: Node) -> ASGIApp:
+    """Wrap `app` in `Audited` if the node has an audit log, and otherwise return it unchanged."""
     if node.config.audit is None:
         return app
     from coterie.agent.auditing.log import audit_at
@@ -65,20 +68,26 @@ def audited(app: ASGIApp, node: Node) -> ASGIApp:
     return Audited(app, audit_at(node.config.audit))
 
 
-def user_of(stream: trio.abc.Stream) -> dict[str, Any]:
-    """Who has opened a connection, for `USER`: known at Unix sockets, under Linux."""
+def peer_credentials(stream: trio.abc.Stream) -> dict[str, Any]:
+    """Return connection state with the peer's user ID under `USER`.
+
+    The user ID is available only for Unix sockets on Linux. Elsewhere the result is empty.
+    """
     if not isinstance(stream, trio.SocketStream) or sys.platform != "linux":
         return {}
     if stream.socket.family != socket.AF_UNIX:
         return {}
-    found = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-    return {USER: struct.unpack("3i", found)[1]}
+    credentials = stream.socket.getsockopt(
+        socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")
+    )
+    return {USER: struct.unpack("3i", credentials)[1]}
 
 
 class Audited:
-    """An application whose answers to requests for changes wait until these are noted.
+    """ASGI middleware that writes an audit record for each mutating request before responding.
 
-    Requests that are refused are noted too, once their client is known: it has tried.
+    Rejected requests are recorded too, provided the client was authenticated, because the attempt
+    itself is of interest.
     """
 
     def __init__(self, app: ASGIApp, audit: Audit) -> None:
@@ -86,58 +95,66 @@ class Audited:
         self.audit = audit
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        changes = scope["type"] == "http" and scope["method"] not in READS
-        if not changes or not scope["path"].startswith("/v1/"):
+        is_unsafe = scope["type"] == "http" and scope["method"] not in SAFE_METHODS
+        if not is_unsafe or not scope["path"].startswith("/v1/"):
             await self.app(scope, receive, send)
             return
-        named: list[Any] = []
-        if fields := IN_BODY.get(scope["path"]):
+        body_names: list[Any] = []
+        if fields := BODY_NAME_FIELDS.get(scope["path"]):
             body = await Request(scope, receive).body()
-            receive, named = once(body, receive), _fields(body, fields)
+            receive, body_names = replay_body(body, receive), _string_fields(body, fields)
         status = ""
 
-        async def noted(message: Message) -> None:
+        async def audit_and_send(message: Message) -> None:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = str(message["status"])
-                await self._note(scope, named, status)
+                await self._record(scope, body_names, status)
             await send(message)
 
         try:
-            await self.app(scope, receive, noted)
+            await self.app(scope, receive, audit_and_send)
         finally:
-            if not status:  # the client has gone, the agent ends, or this is a bug
-                await self._note(scope, named, "no answer")
+            # No response started, because of a disconnect, a shutdown or a bug.
+            if not status:
+                await self._record(scope, body_names, "no answer")
 
-    async def _note(self, scope: Scope, named: list[Any], status: str) -> None:
-        if "route" not in scope:  # there is no such route
+    async def _record(self, scope: Scope, body_names: list[Any], status: str) -> None:
+        # Skip requests that matched no route.
+        if "route" not in scope:
             return
-        do, kind = operation(scope["method"], scope["route"].path_format)
-        if kind in UNNOTED:
+        action, kind = describe_action(scope["method"], scope["route"].path_format)
+        if kind in UNAUDITED_KINDS:
             return
-        texts: list[Any] = [*(named or scope["path_params"].values()), None, None]
-        name, key = texts[:2]
-        if isinstance(key, list):  # keys within an ormap: an erasure is for the first one
+        targets: list[Any] = [*(body_names or scope["path_params"].values()), None, None]
+        name, key = targets[:2]
+        # Record only the first key of an ormap path, because erasure applies to top-level keys.
+        if isinstance(key, list):
             key = key[0]
-        await self.audit.record(who(scope), "http", do, kind, name, key, result=status)
+        await self.audit.record(who(scope), "http", action, kind, name, key, result=status)
 
 
-def operation(method: str, path: str) -> tuple[str, str]:
-    """What a route does, and to what: ``reset`` a ``counter``. What does it to the whole agent or
-    cluster has no type: ``leave``.
+def describe_action(method: str, path: str) -> tuple[str, str]:
+    """Return the action and resource kind of a route, such as ``("reset", "counter")``.
+
+    An action on the entire agent or cluster, such as ``leave``, has an empty kind.
     """
     kind, *rest = path.split("/")[2:]
-    words = [part for part in rest if not part.startswith("{")]
+    literals = [part for part in rest if not part.startswith("{")]
     if method == "POST" and not rest:
         return kind, ""
-    word = WORDS.get((method, kind), method.lower())
-    if words:  # like the last part of /v1/counters/{name}/reset
-        word = words[-1] if method == "POST" else f"{word} {words[-1]}"
-    return word, kind.removesuffix("s")
+    action = ACTION_NAMES.get((method, kind), method.lower())
+    # A trailing literal segment names the action, as in /v1/counters/{name}/reset.
+    if literals:
+        action = literals[-1] if method == "POST" else f"{action} {literals[-1]}"
+    return action, kind.removesuffix("s")
 
 
-def _fields(body: bytes, names: tuple[str, ...]) -> list[Any]:
-    """These fields of the object in a body, as far as they are texts; its route refuses others."""
+def _string_fields(body: bytes, names: tuple[str, ...]) -> list[Any]:
+    """Return the fields `names` of a JSON body, with None for any field that is not a string.
+
+    An invalid body is not an error here, because the route itself rejects it.
+    """
     try:
         content = parse_json(body)
     except Problem:
@@ -154,30 +171,35 @@ class AuditRoutes(Resource):
     @route("GET /v1/audit", "admin")
     @described(
         query={"name": str, "key": str, "limit": COUNT},
-        answer=fields(file=str, last=Any, missed=COUNT, records=listed(Any)),
+        response=fields(file=str, last=Any, missed=COUNT, records=array_of(Any)),
     )
     async def audit(self, request: Request) -> Response:
-        """``?name=&key=&limit=``: the latest records about a name or a key, of the file that is
-        written now; and the number and the hash of the last record, to be noted elsewhere.
+        """Search the audit log. Returns the latest ``?limit=`` records for ``?name=`` and ``?key=``
+        from the current log file. `last` holds the number and hash of the newest record, which can
+        be stored elsewhere to detect tampering.
         """
         path, query = self.node.config.audit, request.query_params
         if path is None:
             raise Problem(404, "this agent has no audit log: it was started without --audit")
-        limit = query.get("limit", str(RECORDS))
-        most = min(number(limit, f"limit: {limit!r} is not a number of records"), RECORDS_MAX)
+        limit = query.get("limit", str(DEFAULT_RECORD_LIMIT))
+        max_records = min(
+            parse_int(limit, f"limit must be a non-negative integer, got {limit!r}"),
+            MAX_RECORD_LIMIT,
+        )
         if "key" in query and "name" not in query:
-            raise Problem(400, "a key is looked for under a name: ?name=&key=")
+            raise Problem(400, "cannot search by ?key= without ?name=")
         from coterie.agent.auditing.inspection import latest
         from coterie.agent.auditing.log import audit_at
 
         audit = audit_at(path)
         last = audit.last
-        find = partial(latest, [audit.path], query.get("name"), query.get("key"), most)
+        find = partial(latest, [audit.path], query.get("name"), query.get("key"), max_records)
         try:
             records = await trio.to_thread.run_sync(find, limiter=self._thread)
         except LookupError as error:
             raise Problem(404, str(error.args[0])) from None
-        except FileNotFoundError:  # it was renamed, and nothing has changed since
+        except FileNotFoundError:
+            # The log was rotated, and no record has been written since.
             records = []
         content: Mapping[str, Any] = {
             "file": str(audit.path),
@@ -185,4 +207,4 @@ class AuditRoutes(Resource):
             "missed": audit.missed,
             "records": records,
         }
-        return answer(content)
+        return json_response(content)

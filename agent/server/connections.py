@@ -1,7 +1,8 @@
-"""Connections of HTTP clients, whatever they speak.
+"""Accepts client connections and hands each to the HTTP/1.1 or HTTP/2 implementation.
 
-They leave descriptors to the member: its disk and its look-ups need some. When there are too many,
-the one that idles longest is closed.
+The number of connections is limited, because the node needs file descriptors for its disk and for
+name resolution. At the limit, the connection that has been idle longest is closed to admit a new
+client.
 """
 
 from __future__ import annotations
@@ -28,138 +29,151 @@ from coterie.agent.server.sockets import Stream
 from coterie.node.log_events import log_event
 
 IDLE_SECONDS = 620.0
-"""Seconds after which a connection without a request is closed. Its client has to be the first to
-close it, or loses a request. Google's balancers keep theirs for 600 s and ask for 620 here, those
-of AWS for 60, unless told otherwise.
+"""Time after which an idle connection is closed. The client must be the side that closes first, or
+it can lose a request. Google's load balancers keep idle connections for 600 s and recommend 620 s
+for backends. AWS load balancers keep them for 60 s by default.
 """
 
-SHORTAGE_SECONDS = 0.1
-"""Seconds after which a connection that could not be accepted is tried again."""
+ACCEPT_RETRY_SECONDS = 0.1
 
-WARN_SECONDS = 60.0
-"""Seconds between two warnings that there is no room for connections."""
+WARNING_INTERVAL_SECONDS = 60.0
+"""Minimum time between two warnings that connections cannot be accepted."""
 
 log = logging.getLogger("coterie.http")
 
 
 @dataclass(frozen=True, slots=True)
 class ListenerOptions:
-    """What the connections to one listener have in common."""
+    """Settings shared by all connections to one listener."""
 
     nursery: trio.Nursery
     app: ASGIApp
     certificates: Certificates | None = None
-    """With these, clients begin with the handshake of TLS."""
-    plain: ASGIApp | None = None
-    """Answers those that do not."""
+    """If set, clients must start with a TLS handshake."""
+    plaintext_app: ASGIApp | None = None
+    """Handles clients that send plain HTTP although `certificates` is set."""
 
 
 class Server:
-    """Accepts connections. When there is no `room` for another, it closes the longest idle one."""
+    """Serves up to `max_connections` connections, and evicts the longest-idle one when full.
 
-    def __init__(self, room: int, idle_seconds: float, *, is_consul: bool = False) -> None:
-        """`is_consul`: the clients are those of Consul, and the log says so."""
-        self.room = room
+    `is_consul` marks the server of the Consul API, which logs its warnings under a separate name.
+    """
+
+    def __init__(
+        self, max_connections: int, idle_seconds: float, *, is_consul: bool = False
+    ) -> None:
+        self.max_connections = max_connections
         self._is_consul = is_consul
         self.idle_seconds = idle_seconds
-        """Seconds after which a connection without a request is closed, or one whose headers do not
-        end."""
-        self._open = 0
+        """Time allowed between requests, including the time to receive the request headers."""
+        self._open_count = 0
         self._idle: dict[trio.CancelScope, float] = {}
-        """The connections without a request, the longest idle first, and when they are closed."""
-        self._ended = trio.lowlevel.ParkingLot()
-        """Where a newcomer waits until a connection has ended that is closed for it."""
-        self._is_ending = False
-        self._warned = -math.inf
+        """The deadline of each idle connection, longest idle first."""
+        self._connection_closed = trio.lowlevel.ParkingLot()
+        """The accept loop waits here until an evicted connection has finished closing."""
+        self._is_shutting_down = False
+        self._last_warning_at = -math.inf
 
     async def accept(self, listener: socket.socket, options: ListenerOptions) -> None:
-        """Accept connections for ever, each in a task of its own."""
-        own = trio.socket.from_stdlib_socket(listener.dup())  # it is closed, and the agent's is not
-        # Those that speak HTTP/2 may be idle for ever, and some of their clients go without a word.
-        own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # connections have it too
-        async with trio.SocketListener(own) as incoming:
+        """Accept connections until cancelled, and serve each in its own task."""
+        # Use a duplicate, so that closing this listener leaves the agent's socket open.
+        sock = trio.socket.from_stdlib_socket(listener.dup())
+        # HTTP/2 connections have no idle timeout, and some clients vanish without closing them. TCP
+        # keep-alive detects this. Accepted sockets inherit the option.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        async with trio.SocketListener(sock) as incoming:
             while True:
-                await trio.lowlevel.wait_readable(own)  # idle ones go when a client waits
-                shortage = "too many connections"
-                if self._open < self.room:
+                # Wait for a client first, so that idle connections are evicted only on demand.
+                await trio.lowlevel.wait_readable(sock)
+                reason = "too many connections"
+                if self._open_count < self.max_connections:
                     try:
                         stream = await incoming.accept()
-                    except OSError as error:  # no descriptor, or no memory: clients wait in a queue
-                        shortage = error.strerror or str(error)
+                    except OSError as error:
+                        # The process is out of descriptors or memory. The client waits in the
+                        # backlog.
+                        reason = error.strerror or str(error)
                     else:
-                        self._open += 1
+                        self._open_count += 1
                         options.nursery.start_soon(self._serve, stream, options)
                         continue
                 if self._idle:
                     self._close(next(iter(self._idle)))
-                    await self._ended.park()
+                    await self._connection_closed.park()
                     continue
-                if trio.current_time() - self._warned > WARN_SECONDS:
-                    self._warned = trio.current_time()
+                if trio.current_time() - self._last_warning_at > WARNING_INTERVAL_SECONDS:
+                    self._last_warning_at = trio.current_time()
                     if self._is_consul:
                         event = log_event("consul.full", "reason")
-                        log.warning("Consul's clients have to wait: %s", shortage, extra=event)
+                        log.warning("cannot accept more Consul clients: %s", reason, extra=event)
                     else:
                         event = log_event("http.full", "reason")
-                        log.warning("HTTP clients have to wait: %s", shortage, extra=event)
-                await trio.sleep(SHORTAGE_SECONDS)
+                        log.warning("cannot accept more HTTP clients: %s", reason, extra=event)
+                await trio.sleep(ACCEPT_RETRY_SECONDS)
 
-    def end(self) -> None:
-        """Close all connections, those with a request after its answer."""
-        self._is_ending = True
+    def shutdown(self) -> None:
+        """Close idle connections now, and busy connections after their current response."""
+        self._is_shutting_down = True
         for scope in list(self._idle):
             self._close(scope)
 
     async def close_idle(self) -> None:
-        """Close the connections that have been idle for too long."""
+        """Close connections as their idle timeouts expire, until cancelled."""
         while True:
-            later = trio.current_time() + self.idle_seconds
-            await trio.sleep_until(min([later, *self._idle.values()]))
-            for scope, until in list(self._idle.items()):
-                if until <= trio.current_time():
+            latest = trio.current_time() + self.idle_seconds
+            await trio.sleep_until(min([latest, *self._idle.values()]))
+            for scope, deadline in list(self._idle.items()):
+                if deadline <= trio.current_time():
                     self._close(scope)
 
     def _close(self, scope: trio.CancelScope) -> None:
         del self._idle[scope]
         scope.cancel()
 
-    async def _serve(self, plain: trio.SocketStream, options: ListenerOptions) -> None:
-        """Answer requests until a connection ends."""
-        stream: Stream = plain
-        app, scope, speaks = options.app, trio.CancelScope(), None
-        idles, works = partial(self._idles, scope), partial(self._works, scope)
+    async def _serve(self, transport: trio.SocketStream, options: ListenerOptions) -> None:
+        """Negotiate TLS and the HTTP version, then serve requests until the connection closes."""
+        stream: Stream = transport
+        app, scope, protocol = options.app, trio.CancelScope(), None
+        on_idle, on_busy = partial(self._mark_idle, scope), partial(self._mark_busy, scope)
         try:
             with scope:
-                if options.certificates is not None and idles():
-                    if await first_byte(plain) == HANDSHAKE:
-                        stream = options.certificates.secure(plain)
+                if options.certificates is not None and on_idle():
+                    if await first_byte(transport) == HANDSHAKE:
+                        stream = options.certificates.secure(transport)
                         if not await has_shaken_hands(stream):
                             return
-                        speaks = stream.selected_alpn_protocol()
+                        protocol = stream.selected_alpn_protocol()
                     else:
-                        app = options.plain or app
-                read = b"" if speaks == "h2" else await Http1(app, stream, idles, works).run()
-                if read or speaks == "h2":
-                    for_ever = partial(self._idles, scope, math.inf)  # see `Http2`
-                    await Http2(app, stream, read, for_ever, works).run()
+                        app = options.plaintext_app or app
+                received = (
+                    b"" if protocol == "h2" else await Http1(app, stream, on_idle, on_busy).run()
+                )
+                if received or protocol == "h2":
+                    # HTTP/2 connections have no idle timeout, but can still be evicted.
+                    on_idle_without_timeout = partial(self._mark_idle, scope, math.inf)
+                    await Http2(app, stream, received, on_idle_without_timeout, on_busy).run()
         except Exception:
             log.exception(
-                "an error in the agent has closed a connection",
+                "closing an HTTP connection after an unexpected error",
                 extra=log_event("http.connection_failed"),
             )
         finally:
-            self._works(scope)
+            self._mark_busy(scope)
             await close(stream)
-            self._open -= 1
-            self._ended.unpark_all()
+            self._open_count -= 1
+            self._connection_closed.unpark_all()
 
-    def _idles(self, scope: trio.CancelScope, seconds: float | None = None) -> bool:
-        """There is no request on a connection; whether to wait for one, and for how long."""
-        if not self._is_ending:
-            wait = self.idle_seconds if seconds is None else seconds
-            self._idle[scope] = trio.current_time() + wait
-        return not self._is_ending
+    def _mark_idle(self, scope: trio.CancelScope, seconds: float | None = None) -> bool:
+        """Start the idle timeout of a connection, using `seconds` instead of the default if given.
 
-    def _works(self, scope: trio.CancelScope) -> None:
-        """A request is under way, or the connection has ended."""
+        Returns False if the server is shutting down and the connection should close instead.
+        """
+        if not self._is_shutting_down:
+            timeout = self.idle_seconds if seconds is None else seconds
+            self._idle[scope] = trio.current_time() + timeout
+        return not self._is_shutting_down
+
+    def _mark_busy(self, scope: trio.CancelScope) -> None:
+        """Stop the idle timeout of a connection that is handling a request or has closed."""
         self._idle.pop(scope, None)

@@ -1,4 +1,10 @@
-"""HTTP/1.1 on httptools: a connection whose requests are answered one after the other."""
+"""An HTTP/1.1 server connection for ASGI applications, built on the httptools parser.
+
+The parser's callbacks append to a queue of `ParsedRequest` objects. The request at the front is
+being served, and any others were pipelined by the client. Requests are served strictly in order.
+There is no separate reader task: the socket is read only while the connection waits for a request
+or the application calls `receive`.
+"""
 
 from __future__ import annotations
 
@@ -22,187 +28,200 @@ from httptools import (
 )
 from starlette.types import ASGIApp, Message, Scope
 
-from coterie.agent.http.requests.bodies import WHOLE
+from coterie.agent.http.requests.bodies import BODY_COMPLETE_KEY
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.server.sockets import Stream, ends_of, read, write_last
+from coterie.agent.server.sockets import Stream, connection_scope, read, write_without_yield
 
-RECEIVED_MAX = 2**14
-"""The most bytes that are read at once, and the most of requests that come before their turn."""
+MAX_READ_BYTES = 2**14
+"""Maximum size of one read, and of the pipelined data that is read ahead."""
 
-BODY_PART_MAX = 2**17
-"""The most bytes of a body that are read at once."""
+MAX_BODY_READ_BYTES = 2**17
+"""Maximum size of one read within a request body."""
 
-HEAD_MAX = 2**16
-"""The most bytes of a request before its body: a `filter` may be long."""
+MAX_HEAD_BYTES = 2**16
+"""Maximum size of the request line and headers. A Consul `filter` parameter can be long."""
 
 LINGER_SECONDS = 1.0
-"""Seconds for which the rest of a request is read that was answered before its end."""
+"""Maximum time to drain the rest of a request after sending an early response."""
 
 REQUEST_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) \S+ HTTP/1\.[01]\r\n")
-TYPED_LINE = re.compile(rb"[A-Z]+ \S+ HTTP/1\.[01]\n")
+BARE_LF_REQUEST_LINE = re.compile(rb"[A-Z]+ \S+ HTTP/1\.[01]\n")
 
-KNOWN_METHOD = b"PURGE"
-"""The parser knows the usual methods alone. This one stands for all others, which clients hear are
-not for this path."""
+PLACEHOLDER_METHOD = b"PURGE"
+"""Substituted for methods that the parser does not recognize. The application still sees the real
+method, so the client gets a 405 instead of a parse error.
+"""
 
-PREFACE = b"PRI * HTTP/2.0\r\n\r\n"
-"""What a connection begins with that speaks HTTP/2, as far as it looks like a request."""
+HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\n"
+"""The start of the HTTP/2 connection preface, which has the form of an HTTP/1 request head."""
 
-ASCII = "; in a URL, characters beyond ASCII are percent-encoded"
-"""What a client is told whose request line cannot be read: it is the usual mistake."""
+NON_ASCII_HINT = "; non-ASCII characters in a URL must be percent-encoded"
+"""Appended to the error for an invalid request target, because this is the usual cause."""
 
 ASGI = {"version": "3.0", "spec_version": "2.3"}
 
 REASONS = {status.value: status.phrase.encode("ascii") for status in HTTPStatus}
 
 
-class Asked:
-    """A request, as far as it has arrived."""
+class ParsedRequest:
+    """The part of a request that has been parsed so far."""
 
     __slots__ = (
-        "body", "has_ended", "has_head", "headers", "is_whole", "keeps", "method", "target",
-        "version", "waits", "wrong",
+        "body", "end_delivered", "expects_continue", "has_head", "head_error", "headers",
+        "is_complete", "keep_alive", "method", "target", "version",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.method, self.target, self.version = b"", b"", "1.1"
         self.headers: list[tuple[bytes, bytes]] = []
         self.has_head = False
-        self.wrong = ""
-        """What is wrong with its head."""
-        self.keeps = False
-        """Whether the client asks on afterwards."""
-        self.waits = False
-        """Whether it waits to be asked for the body (RFC 9110, section 10.1.1)."""
+        self.head_error = ""
+        """Why the request head is invalid. Empty if it is valid."""
+        self.keep_alive = False
+        self.expects_continue = False
+        """Whether the client is still waiting for ``100 Continue`` (RFC 9110, section 10.1.1)."""
         self.body: list[bytes] = []
-        """What the application has not taken yet."""
-        self.is_whole = self.has_ended = False
-        """Whether the end has arrived, and whether the application knows it."""
+        """Body chunks that have not been delivered to the application yet."""
+        self.is_complete = self.end_delivered = False
+        """Whether the end of the body has arrived, and whether the application has received it."""
 
 
 class Http1:
-    """One connection, and the ASGI application that answers it.
+    """Serves an ASGI application on one HTTP/1.1 connection.
 
-    `idles` is called before each wait for a request, and says whether to wait for it; `works` is
-    called when it is there.
+    `on_idle` is called before waiting for each request, and returns False if the connection should
+    close instead. `on_busy` is called once the head of the request has arrived.
     """
 
     __slots__ = (
-        "_ahead", "_app", "_head", "_idles", "_is_done", "_is_gone", "_is_last", "_left", "_method",
-        "_parser", "_requests", "_stream", "_works", "_wrong",
+        "_app", "_is_disconnected", "_must_close", "_on_busy", "_on_idle", "_parse_error",
+        "_parser", "_pending_head", "_pipelined_bytes", "_remaining_bytes", "_requests",
+        "_response_complete", "_stream", "_unknown_method",
     )  # fmt: skip
 
     def __init__(
-        self, app: ASGIApp, stream: Stream, idles: Callable[[], bool], works: Callable[[], None]
+        self, app: ASGIApp, stream: Stream, on_idle: Callable[[], bool], on_busy: Callable[[], None]
     ) -> None:
         self._app = app
         self._stream = stream
-        self._idles = idles
-        self._works = works
-        self._requests: deque[Asked] = deque()
-        """The one that is answered, and those that the client has sent ahead."""
-        self._ahead = 0
-        """The bytes that came after the end of the one that is answered."""
-        self._wrong: HttpParserError | None = None
-        """Why nothing that follows can be read."""
-        self._head: tuple[int, list[tuple[bytes, bytes]]] | None = None
-        """Status and headers of the answer, until the first part of its body."""
-        self._left: int | None = None
-        """The bytes that are left of the answer, if its head tells; else it goes in chunks, or ends
-        with the connection."""
-        self._is_gone = self._is_last = self._is_done = False
-        """Whether the client has gone, whether this answer is the last one, and whether it has been
-        sent.
+        self._on_idle = on_idle
+        self._on_busy = on_busy
+        self._requests: deque[ParsedRequest] = deque()
+        """The current request, followed by any pipelined requests."""
+        self._pipelined_bytes = 0
+        """Bytes read beyond the end of the current request."""
+        self._parse_error: HttpParserError | None = None
+        """Once this is set, no further input can be parsed."""
+        self._pending_head: tuple[int, list[tuple[bytes, bytes]]] | None = None
+        """Status and headers of the response, held back until the first body chunk."""
+        self._remaining_bytes: int | None = None
+        """Unsent bytes of the response body. None if the body is chunked or is delimited by closing
+        the connection.
         """
-        self._method = b""
-        """The method of the next request, where the parser does not know that."""
+        self._is_disconnected = self._must_close = self._response_complete = False
+        self._unknown_method = b""
+        """The real method of the request being parsed, if `PLACEHOLDER_METHOD` replaced it."""
         self._parser = HttpRequestParser(self)
 
     async def run(self) -> bytes:
-        """Answer requests until the connection ends. When the client speaks HTTP/2, return what it
-        has sent so far.
+        """Serve requests until the connection closes, then return ``b""``.
+
+        If the client starts with the HTTP/2 preface, return the bytes received so far instead, so
+        the caller can switch protocols.
         """
         data = b""
-        if self._idles():
-            while len(data) < len(PREFACE) and PREFACE.startswith(data):
-                if not (more := await read(self._stream, RECEIVED_MAX)):
+        if self._on_idle():
+            while len(data) < len(HTTP2_PREFACE) and HTTP2_PREFACE.startswith(data):
+                if not (more := await read(self._stream, MAX_READ_BYTES)):
                     return b""
                 data += more
-            if data.startswith(PREFACE):
+            if data.startswith(HTTP2_PREFACE):
                 return data
-            if TYPED_LINE.match(data):
-                data = await self._typed(data)
-            self._take(data)
-        ends = ends_of(self._stream)
-        while (request := await self._next(len(data))) is not None:
-            self._works()
-            scope = scope_of(ends, request.method, request.target, request.version, request.headers)
-            scope[WHOLE] = request.is_whole
-            self._is_last, self._is_done = not request.keeps, False
+            if BARE_LF_REQUEST_LINE.match(data):
+                data = await self._read_bare_lf_head(data)
+            self._feed(data)
+        base_scope = connection_scope(self._stream)
+        while (request := await self._next_request(len(data))) is not None:
+            self._on_busy()
+            scope = build_scope(
+                base_scope, request.method, request.target, request.version, request.headers
+            )
+            scope[BODY_COMPLETE_KEY] = request.is_complete
+            self._must_close, self._response_complete = not request.keep_alive, False
             request.headers = []
-            answering = self._app(scope, self._receive, self._send)
-            del scope  # thousands of clients may wait
-            await answering
-            if self._is_last or self._is_gone or not (self._is_done and request.is_whole):
+            app_call = self._app(scope, self._receive, self._send)
+            # Drop this reference, so the application can free the scope while it waits. Thousands
+            # of long-lived requests can be open at a time.
+            del scope
+            await app_call
+            if (
+                self._must_close
+                or self._is_disconnected
+                or not (self._response_complete and request.is_complete)
+            ):
                 break
             self._requests.popleft()
-            self._ahead, data = 0, b""
-            if not self._idles():
+            self._pipelined_bytes, data = 0, b""
+            if not self._on_idle():
                 return b""
-        if self._requests and self._requests[0].has_head and not self._requests[0].is_whole:
+        if self._requests and self._requests[0].has_head and not self._requests[0].is_complete:
             await self._linger()
         return b""
 
-    async def _typed(self, data: bytes) -> bytes:
-        """The first request, of somebody who types it: its lines end as those of a text."""
+    async def _read_bare_lf_head(self, data: bytes) -> bytes:
+        """Read a request head that uses bare LF line endings, and convert them to CRLF.
+
+        This supports a first request that is typed by hand, for example into netcat.
+        """
         while (
             b"\n\n" not in data
-            and len(data) <= HEAD_MAX
-            and (more := await read(self._stream, RECEIVED_MAX))
+            and len(data) <= MAX_HEAD_BYTES
+            and (more := await read(self._stream, MAX_READ_BYTES))
         ):
             data += more
         head, end, body = data.partition(b"\n\n")
         return (head + end).replace(b"\n", b"\r\n") + body
 
-    # What the parser tells.
+    # Callbacks of `HttpRequestParser`.
 
     def on_message_begin(self) -> None:
-        self._requests.append(Asked())
+        self._requests.append(ParsedRequest())
 
     def on_url(self, part: bytes) -> None:
         self._requests[-1].target += part
 
     def on_header(self, name: bytes, value: bytes) -> None:
         request = self._requests[-1]
-        if not request.has_head:  # what follows a body in chunks is no part of it
+        # Ignore the trailer fields that can follow a chunked body.
+        if not request.has_head:
             request.headers.append((name.lower(), value.rstrip(b" \t")))
 
     def on_headers_complete(self) -> None:
         request, parser = self._requests[-1], self._parser
-        request.method = self._method or parser.get_method()
-        self._method, request.version = b"", parser.get_http_version()
-        request.keeps = request.version == "1.1" and parser.should_keep_alive()
+        request.method = self._unknown_method or parser.get_method()
+        self._unknown_method, request.version = b"", parser.get_http_version()
+        request.keep_alive = request.version == "1.1" and parser.should_keep_alive()
         names = [name for name, _ in request.headers]
         if names.count(b"host") != 1 and (request.version == "1.1" or b"host" in names):
-            request.wrong = "it needs one header Host"
+            request.head_error = "exactly one Host header is required"
         if any(n == b"transfer-encoding" and v.lower() != b"chunked" for n, v in request.headers):
-            request.wrong = "a body may come in chunks, and in no other encoding"
+            request.head_error = "the only supported Transfer-Encoding is chunked"
         if b"expect" in names and request.version == "1.1":
-            request.waits = (b"expect", b"100-continue") in [
+            request.expects_continue = (b"expect", b"100-continue") in [
                 (name, value.lower()) for name, value in request.headers
             ]
         request.has_head = True
 
     def on_body(self, part: bytes) -> None:
         self._requests[-1].body.append(part)
-        self._requests[-1].waits = False
+        self._requests[-1].expects_continue = False
 
     def on_message_complete(self) -> None:
-        self._requests[-1].is_whole, self._requests[-1].waits = True, False
+        self._requests[-1].is_complete, self._requests[-1].expects_continue = True, False
 
-    def _take(self, data: bytes) -> None:
-        """Parse what has arrived."""
-        while data and self._wrong is None:
+    def _feed(self, data: bytes) -> None:
+        """Pass received bytes to the parser, and recover from upgrades and unknown methods."""
+        while data and self._parse_error is None:
             try:
                 self._parser.feed_data(data)
                 return
@@ -211,22 +230,25 @@ class Http1:
             except HttpParserInvalidMethodError as error:
                 line = REQUEST_LINE.match(data)
                 if line is None or len(self._requests) > 1:
-                    self._wrong = error
+                    self._parse_error = error
                     return
                 self._requests.clear()
-                self._method, data = line[1], KNOWN_METHOD + data[line.end(1) :]
+                self._unknown_method, data = line[1], PLACEHOLDER_METHOD + data[line.end(1) :]
                 self._parser = HttpRequestParser(self)
             except HttpParserError as error:
-                self._wrong = error
+                self._parse_error = error
 
     def _without_upgrade(self, rest: bytes) -> bytes:
-        """What to parse next where a client asks for another protocol. It gets this one, but the
-        parser takes its body for something else: so it parses the request again, without that wish.
+        """Decline a protocol upgrade, and return the bytes to parse next.
+
+        The parser treats everything after the head of an upgrade request as the new protocol,
+        including the body. So the request is rebuilt without its ``Upgrade`` header and given to a
+        fresh parser, followed by `rest`.
         """
         request = self._requests[-1]
         self._parser = HttpRequestParser(self)
         if request.method == b"CONNECT":
-            request.keeps = False
+            request.keep_alive = False
             return b""
         self._requests.pop()
         lines = [request.method + b" " + request.target + b" HTTP/" + request.version.encode()]
@@ -237,134 +259,166 @@ class Http1:
                 lines.append(name + b": " + value)
         return b"\r\n".join(lines) + b"\r\n\r\n" + rest
 
-    async def _next(self, size: int) -> Asked | None:
-        """The next request, of which so many bytes are here; None when there is none."""
+    async def _next_request(self, size: int) -> ParsedRequest | None:
+        """Read until the head of the next request is complete, and return the request.
+
+        `size` is the number of bytes already received. Returns None if the client disconnected, or
+        if the request was invalid and has been rejected.
+        """
         while not (self._requests and self._requests[0].has_head):
-            if self._wrong is not None:
-                hint = ASCII if isinstance(self._wrong, HttpParserInvalidURLError) else ""
-                await self._refuse(400, f"this is no HTTP/1.1: {self._wrong}{hint}")
+            if self._parse_error is not None:
+                hint = (
+                    NON_ASCII_HINT
+                    if isinstance(self._parse_error, HttpParserInvalidURLError)
+                    else ""
+                )
+                await self._reject(400, f"invalid HTTP/1.1 request: {self._parse_error}{hint}")
                 return None
-            if size > HEAD_MAX:
-                await self._refuse(431, f"the head has more than {HEAD_MAX} bytes")
+            if size > MAX_HEAD_BYTES:
+                await self._reject(431, f"the request head exceeds {MAX_HEAD_BYTES} bytes")
                 return None
-            if not (data := await read(self._stream, RECEIVED_MAX)):
+            if not (data := await read(self._stream, MAX_READ_BYTES)):
                 return None
             size += len(data)
-            self._take(data)
+            self._feed(data)
         request = self._requests[0]
         lengths = (len(name) + len(value) for name, value in request.headers)
-        if size > HEAD_MAX and len(request.target) + sum(lengths) > HEAD_MAX:
-            await self._refuse(431, f"the head has more than {HEAD_MAX} bytes")
+        if size > MAX_HEAD_BYTES and len(request.target) + sum(lengths) > MAX_HEAD_BYTES:
+            await self._reject(431, f"the request head exceeds {MAX_HEAD_BYTES} bytes")
             return None
-        if request.wrong:
-            await self._refuse(400, f"this is no HTTP/1.1: {request.wrong}")
+        if request.head_error:
+            await self._reject(400, f"invalid HTTP/1.1 request: {request.head_error}")
             return None
         return request
 
-    async def _refuse(self, status: int, what: str) -> None:
-        """Answer what is no request."""
+    async def _reject(self, status: int, detail: str) -> None:
+        """Send an error response for a malformed request, and prepare to close the connection."""
         self._requests.clear()
-        self._requests.append(Asked())
-        self._is_last = True
-        await Problem(status, what).response()({"type": "http"}, self._receive, self._send)
+        self._requests.append(ParsedRequest())
+        self._must_close = True
+        await Problem(status, detail).response()({"type": "http"}, self._receive, self._send)
         await self._linger()
 
     async def _linger(self) -> None:
-        """Read what the client still sends: else it would not hear the answer."""
-        self._idles()  # so that another one may have this room
+        """Drain the client's remaining input before closing (a lingering close).
+
+        Closing a socket with unread data resets the connection, and the client could lose the
+        response.
+        """
+        # Count as idle, so that the server can evict this connection for a new client.
+        self._on_idle()
         with trio.move_on_after(LINGER_SECONDS):
-            if isinstance(self._stream, trio.SocketStream) and not self._is_gone:
-                with suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # it has gone
+            if isinstance(self._stream, trio.SocketStream) and not self._is_disconnected:
+                # The client may have disconnected already.
+                with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                     await self._stream.send_eof()
-            while await read(self._stream, RECEIVED_MAX):
+            while await read(self._stream, MAX_READ_BYTES):
                 pass
 
     async def _receive(self) -> Message:
-        """The next part of the body, and after its end whether the client has gone."""
+        """Return the next body chunk, or after the body, wait for the client to disconnect."""
         request = self._requests[0]
-        while not self._is_gone:
-            if request.body or (request.is_whole and not request.has_ended):
+        while not self._is_disconnected:
+            if request.body or (request.is_complete and not request.end_delivered):
                 body, request.body = b"".join(request.body), []
-                request.has_ended = request.is_whole
-                return {"type": "http.request", "body": body, "more_body": not request.is_whole}
-            if self._wrong is not None and not request.is_whole:
-                self._is_gone = True  # the rest of the body cannot be read
+                request.end_delivered = request.is_complete
+                return {"type": "http.request", "body": body, "more_body": not request.is_complete}
+            if self._parse_error is not None and not request.is_complete:
+                # The rest of the body cannot be parsed, so treat the client as disconnected.
+                self._is_disconnected = True
                 break
-            if request.waits:
-                request.waits = False
+            if request.expects_continue:
+                request.expects_continue = False
                 await self._write(b"HTTP/1.1 100 Continue\r\n\r\n")
-            if request.is_whole and self._ahead >= RECEIVED_MAX:  # it has asked on meanwhile
+            # Apply backpressure to a client that keeps pipelining requests.
+            if request.is_complete and self._pipelined_bytes >= MAX_READ_BYTES:
                 await trio.sleep_forever()
-            data = await read(self._stream, RECEIVED_MAX if request.is_whole else BODY_PART_MAX)
-            self._ahead += len(data) if request.is_whole else 0
-            self._take(data)
-            self._is_gone = not data
+            data = await read(
+                self._stream, MAX_READ_BYTES if request.is_complete else MAX_BODY_READ_BYTES
+            )
+            self._pipelined_bytes += len(data) if request.is_complete else 0
+            self._feed(data)
+            self._is_disconnected = not data
         return {"type": "http.disconnect"}
 
     async def _send(self, message: Message) -> None:
-        """Send a part of an answer. Its head goes with the first part of the body."""
+        """Implement ASGI `send`. The response head is sent together with the first body chunk."""
         if message["type"] == "http.response.start":
-            self._head = message["status"], [*message.get("headers", ())]
+            self._pending_head = message["status"], [*message.get("headers", ())]
             return
-        head = b"" if self._head is None else self._begin(*self._head)
-        self._head = None
+        head = b"" if self._pending_head is None else self._serialize_head(*self._pending_head)
+        self._pending_head = None
         body, is_end = message.get("body", b""), not message.get("more_body", False)
-        if self._requests[0].method == b"HEAD" or self._left == 0:
+        if self._requests[0].method == b"HEAD" or self._remaining_bytes == 0:
             body = b""
-        elif self._left is not None:
-            self._left -= len(body)
+        elif self._remaining_bytes is not None:
+            self._remaining_bytes -= len(body)
         elif self._requests[0].version == "1.1":
             body = b"%x\r\n%b\r\n" % (len(body), body) if body else b""
             body += b"0\r\n\r\n" if is_end else b""
         await self._write(head + body, is_last=is_end and len(self._requests) == 1)
-        self._is_done = is_end and not self._left
+        self._response_complete = is_end and not self._remaining_bytes
 
-    def _begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> bytes:
-        """The head of an answer."""
-        request, named = self._requests[0], {name.lower(): value for name, value in headers}
-        length = named.get(b"content-length")
-        headers.append((b"date", date(int(time.time()))))
+    def _serialize_head(self, status: int, headers: list[tuple[bytes, bytes]]) -> bytes:
+        """Choose the framing of the response body, and return the status line and headers."""
+        request, by_name = self._requests[0], {name.lower(): value for name, value in headers}
+        length = by_name.get(b"content-length")
+        headers.append((b"date", http_date(int(time.time()))))
         if request.method == b"HEAD" or status in (204, 304):
-            self._left = 0
+            self._remaining_bytes = 0
         elif length is not None:
-            self._left = int(length)
+            self._remaining_bytes = int(length)
         else:
-            self._left = None
+            self._remaining_bytes = None
             if request.version == "1.1":
                 headers.append((b"transfer-encoding", b"chunked"))
             else:
-                self._is_last = True
-        if self._is_last or request.waits:  # nobody can tell what those send now that still wait
-            self._is_last = True
+                self._must_close = True
+        # A client that never got 100 Continue may or may not send its body, so the start of the
+        # next request would be ambiguous.
+        if self._must_close or request.expects_continue:
+            self._must_close = True
             headers.append((b"connection", b"close"))
         lines = [b"HTTP/1.1 %d %b" % (status, REASONS.get(status, b""))]
         lines += [name + b": " + value for name, value in headers]
         head = b"\r\n".join(lines)
         if head.count(b"\r") + head.count(b"\n") != 2 * len(headers):
-            raise ValueError("a header of an answer has more than one line")
+            raise ValueError("a response header must not contain a line break")
         return head + b"\r\n\r\n"
 
     async def _write(self, data: bytes, *, is_last: bool = False) -> None:
-        """`is_last`: nothing is left to answer, so the client is waited for next."""
-        if self._is_gone:
+        """Send `data`, unless the client has disconnected.
+
+        `is_last` means that the next step is to wait for the client, so the write can skip its
+        checkpoint.
+        """
+        if self._is_disconnected:
             await trio.lowlevel.checkpoint()
             return
         try:
-            await (write_last(self._stream, data) if is_last else self._stream.send_all(data))
+            await (
+                write_without_yield(self._stream, data) if is_last else self._stream.send_all(data)
+            )
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            self._is_gone = True
-        except trio.Cancelled:  # the client would take another answer for the rest of this one
-            self._is_gone = True
+            self._is_disconnected = True
+        except trio.Cancelled:
+            # The response may be truncated, and the client would mistake the next response for the
+            # remainder.
+            self._is_disconnected = True
             raise
 
 
-def scope_of(
-    ends: Scope, method: bytes, target: bytes, version: str, headers: list[tuple[bytes, bytes]]
+def build_scope(
+    base_scope: Scope,
+    method: bytes,
+    target: bytes,
+    version: str,
+    headers: list[tuple[bytes, bytes]],
 ) -> Scope:
-    """A request as an ASGI application takes it, on a connection with these `ends_of`."""
+    """Build a request's ASGI scope on top of `base_scope`, from `connection_scope`."""
     path, _, query = target.partition(b"?")
     return {
-        **ends,
+        **base_scope,
         "type": "http",
         "asgi": ASGI,
         "http_version": version,
@@ -378,5 +432,5 @@ def scope_of(
 
 
 @lru_cache(maxsize=2)
-def date(second: int) -> bytes:
+def http_date(second: int) -> bytes:
     return formatdate(second, usegmt=True).encode("ascii")

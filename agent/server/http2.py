@@ -1,4 +1,8 @@
-"""HTTP/2 on h2: a connection whose requests are answered at the same time."""
+"""An HTTP/2 server connection for ASGI applications, built on the h2 state machine.
+
+One task reads from the socket and feeds h2, one task writes h2's output to the socket, and each
+request runs in a task of its own.
+"""
 
 from __future__ import annotations
 
@@ -26,40 +30,42 @@ from h2.settings import SettingCodes
 from hyperframe.frame import Frame, GoAwayFrame
 from starlette.types import ASGIApp, Message
 
-from coterie.agent.http.requests.bodies import GONE, WHOLE
-from coterie.agent.server.http1 import RECEIVED_MAX, date, scope_of
-from coterie.agent.server.sockets import Stream, ends_of, read, write_last
+from coterie.agent.http.requests.bodies import BODY_COMPLETE_KEY, GONE
+from coterie.agent.server.http1 import MAX_READ_BYTES, build_scope, http_date
+from coterie.agent.server.sockets import Stream, connection_scope, read, write_without_yield
 from coterie.node.log_events import log_event
 
-REQUESTS_MAX = 1000
-"""Requests at a time on one connection. A gRPC client has one for all its watches, and further
-calls wait without a word.
+MAX_STREAMS = 1000
+"""Maximum number of concurrent requests on one connection. The limit is high because a gRPC client
+uses a single connection for all its watches, and silently queues calls beyond the limit.
 """
 
-WINDOW = 2**22
-"""Bytes of bodies that a client may send before the routes take them, in all its requests."""
+CONNECTION_WINDOW_BYTES = 2**22
+"""Flow-control window of the connection: the unread body data allowed across all streams."""
 
-WINDOW_OF_ONE = 2**20
-"""The same in one of them. After so many, a far client waits for a round trip; so it would after
-each 64 KiB by default.
+STREAM_WINDOW_BYTES = 2**20
+"""Flow-control window of each stream. A client that exhausts the window must wait for a round trip,
+which the default of 64 KiB would make frequent on high-latency links.
 """
 
-SENT_MAX = 2**18
-"""The most bytes of an answer that are sent before those of others."""
+MAX_SEND_BATCH_BYTES = 2**18
+"""Maximum amount of one response to send before other streams get a turn."""
 
-FAREWELL_SECONDS = 0.1
-"""Seconds for the last frames, which a client that stands still may not take."""
+GOAWAY_TIMEOUT_SECONDS = 0.1
+"""Maximum time to flush the final frames, which a stalled client may never read."""
 
 log = logging.getLogger("coterie.http")
 
 
-class Protocol(H2Connection):
-    """HTTP/2 for a client that may say goodbye before it has its answers."""
+class GracefulH2Connection(H2Connection):
+    """An `H2Connection` that finishes in-flight responses after a client's graceful GOAWAY."""
 
     def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Frame], list[Event]]:
-        """Without an error, the client only begins no further requests, like Node after `close()`.
-        h2 would drop the answers to the others. The client closes the connection when it has them:
-        if the agent did, what is still on its way could be lost.
+        """Ignore a GOAWAY frame that has no error code.
+
+        Such a frame only means that the client will start no new requests, as Node.js does after
+        `close()`. h2 would drop the pending responses. The client closes the connection once it has
+        received them. If the agent closed it instead, data in flight could be lost.
         """
         if frame.error_code == ErrorCodes.NO_ERROR:
             return [], []
@@ -67,10 +73,13 @@ class Protocol(H2Connection):
 
 
 class Http2:
-    """One connection, and the ASGI application that answers it.
+    """Serves an ASGI application on one HTTP/2 connection.
 
-    One task sends for all requests: the frame of one that is broken off has to be whole for the
-    others.
+    A single task writes to the socket on behalf of all requests. Otherwise, cancelling one request
+    could leave a partial frame and corrupt the connection for the rest.
+
+    `received` holds any bytes already read from `stream`. `on_idle` and `on_busy` work as in
+    `Http1`.
     """
 
     def __init__(
@@ -78,262 +87,277 @@ class Http2:
         app: ASGIApp,
         stream: Stream,
         received: bytes,
-        idles: Callable[[], bool],
-        works: Callable[[], None],
+        on_idle: Callable[[], bool],
+        on_busy: Callable[[], None],
     ) -> None:
-        """`received` was read already; `idles` and `works` are called as by `Http1`."""
         self._app = app
         self._stream = stream
-        self._ends = ends_of(stream)
+        self._base_scope = connection_scope(stream)
         self._received = received
-        self._idles = idles
-        self._works = works
+        self._on_idle = on_idle
+        self._on_busy = on_busy
         self._requests: dict[int, Request] = {}
         config = H2Configuration(
             client_side=False, header_encoding=None, validate_outbound_headers=False
         )
-        self.http = Protocol(config)
-        self.room = trio.lowlevel.ParkingLot()
-        """Where requests wait until the client takes more of their answers."""
+        self.http = GracefulH2Connection(config)
+        self.window_opened = trio.lowlevel.ParkingLot()
+        """Requests wait here while flow control blocks their response."""
         self._unsent: list[bytes] = []
-        self._news = trio.Event()
+        self._wakeup = trio.Event()
         self._sent = trio.Event()
 
     async def run(self) -> None:
-        """Answer requests until the connection ends."""
+        """Serve requests until the connection closes."""
         self.http.initiate_connection()
         self.http.update_settings(
             {
-                SettingCodes.MAX_CONCURRENT_STREAMS: REQUESTS_MAX,
-                SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_OF_ONE,
+                SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS,
+                SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
             }
         )
-        self.http.increment_flow_control_window(WINDOW)
-        self.say()
+        self.http.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
+        self.queue_output()
         writing = trio.CancelScope(shield=True)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write, writing)
             try:
                 async with trio.open_nursery() as requests:
-                    if self._idles():
+                    if self._on_idle():
                         await self._read(requests)
             finally:
                 self.http.close_connection()
-                with trio.move_on_after(FAREWELL_SECONDS, shield=True):
+                with trio.move_on_after(GOAWAY_TIMEOUT_SECONDS, shield=True):
                     await self.flush()
                 writing.cancel()
 
-    def say(self) -> None:
-        """Have what is ready sent, with all that is said until other tasks run."""
+    def queue_output(self) -> None:
+        """Queue h2's pending output. The writer task sends everything queued in a single write."""
         if data := self.http.data_to_send():
             self._unsent.append(data)
-            self._news.set()
+            self._wakeup.set()
 
     async def flush(self) -> None:
-        """Return when all of it was sent, so that no answer piles up here."""
+        """Wait until all pending output is sent, so that responses cannot pile up in memory."""
         sent = self._sent
-        self.say()
-        self._news.set()
+        self.queue_output()
+        self._wakeup.set()
         await sent.wait()
 
     async def _write(self, scope: trio.CancelScope) -> None:
         with scope:
             while True:
-                await self._news.wait()
-                sent, self._news, self._sent = self._sent, trio.Event(), trio.Event()
+                await self._wakeup.wait()
+                sent, self._wakeup, self._sent = self._sent, trio.Event(), trio.Event()
                 data, self._unsent = b"".join(self._unsent), []
-                # Where that fails, the task that reads notices it too, and tells all requests.
+                # If the write fails, the reader task sees the disconnect too and notifies all
+                # requests.
                 with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                    await write_last(self._stream, data)
+                    await write_without_yield(self._stream, data)
                 sent.set()
 
     async def _read(self, nursery: trio.Nursery) -> None:
-        """Take what the client sends, until it has gone."""
-        data, events, taken = self._received, list[Event](), 0
-        # After a mistake of the client, h2 has ready what tells it.
+        """Read and dispatch frames until the client disconnects or violates the protocol."""
+        data, events, bytes_read = self._received, list[Event](), 0
+        # On a protocol error, h2 has already queued the GOAWAY frame that reports it.
         with suppress(ProtocolError):
             while not any(isinstance(event, ConnectionTerminated) for event in events):
-                # What h2 replies by itself, as to pings, would pile up for a client that never
-                # reads. Others may write much before they read, so this does not wait each time.
-                if taken > WINDOW:
-                    taken = 0
+                # Automatic replies, such as PING acks, would pile up if the client never reads.
+                # Flush only occasionally, because a legitimate client may write a lot before it
+                # reads.
+                if bytes_read > CONNECTION_WINDOW_BYTES:
+                    bytes_read = 0
                     await self.flush()
-                data = data or await read(self._stream, RECEIVED_MAX)
+                data = data or await read(self._stream, MAX_READ_BYTES)
                 if not data:
                     break
-                taken += len(data)
+                bytes_read += len(data)
                 events, data = self.http.receive_data(data), b""
                 for event in events:
-                    self._take(event, nursery)
-                self.say()
+                    self._handle_event(event, nursery)
+                self.queue_output()
         for request in self._requests.values():
-            request.end()
-        self.room.unpark_all()
+            request.on_disconnect()
+        self.window_opened.unpark_all()
 
-    def _take(self, event: Event, nursery: trio.Nursery) -> None:
+    def _handle_event(self, event: Event, nursery: trio.Nursery) -> None:
         request = self._requests.get(getattr(event, "stream_id", 0))
         if isinstance(event, RequestReceived):
-            if len(self._requests) < 2 * REQUESTS_MAX:  # some that the client has reset still run
+            # Allow some headroom, because handlers of streams that the client has reset may still
+            # be running.
+            if len(self._requests) < 2 * MAX_STREAMS:
                 request = self._requests[event.stream_id] = Request(self, event.stream_id)
-                self._works()
-                nursery.start_soon(self._answer, request, event.headers, nursery.cancel_scope)
+                self._on_busy()
+                nursery.start_soon(
+                    self._serve_request, request, event.headers, nursery.cancel_scope
+                )
             else:
                 self.http.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
         elif isinstance(event, WindowUpdated | RemoteSettingsChanged):
-            self.room.unpark_all()
+            self.window_opened.unpark_all()
         elif request is None:
             pass
         elif isinstance(event, DataReceived):
-            request.add(event.data, event.flow_controlled_length)
+            request.on_data(event.data, event.flow_controlled_length)
         elif isinstance(event, StreamEnded):
-            request.complete()
+            request.on_end_stream()
         elif isinstance(event, StreamReset):
-            request.end()
-            self.room.unpark_all()
+            request.on_disconnect()
+            self.window_opened.unpark_all()
 
-    async def _answer(
+    async def _serve_request(
         self, request: Request, headers: list[tuple[bytes, bytes]], connection: trio.CancelScope
     ) -> None:
-        special = {name: value for name, value in headers if name.startswith(b":")}
-        others = [each for each in headers if each[0] not in special]
-        if host := special.get(b":authority"):
-            others = [(b"host", host), *(each for each in others if each[0] != b"host")]
-        # Browsers send each cookie by itself, for their table of headers (RFC 9113, 8.2.3).
-        if cookies := [text for name, text in others if name == b"cookie"]:
-            others = [each for each in others if each[0] != b"cookie"]
-            others.append((b"cookie", b"; ".join(cookies)))
-        method, target = special[b":method"], special.get(b":path", b"")
+        pseudo_headers = {name: value for name, value in headers if name.startswith(b":")}
+        fields = [each for each in headers if each[0] not in pseudo_headers]
+        if host := pseudo_headers.get(b":authority"):
+            fields = [(b"host", host), *(each for each in fields if each[0] != b"host")]
+        # Browsers split cookies into separate fields for better compression. Join them again (RFC
+        # 9113, section 8.2.3).
+        if cookies := [text for name, text in fields if name == b"cookie"]:
+            fields = [each for each in fields if each[0] != b"cookie"]
+            fields.append((b"cookie", b"; ".join(cookies)))
+        method, target = pseudo_headers[b":method"], pseudo_headers.get(b":path", b"")
         request.is_head = method == b"HEAD"
-        request.waits = any(
-            name == b"expect" and value.lower() == b"100-continue" for name, value in others
+        request.expects_continue = any(
+            name == b"expect" and value.lower() == b"100-continue" for name, value in fields
         )
         try:
-            scope = scope_of(self._ends, method, target, "2", others)
+            scope = build_scope(self._base_scope, method, target, "2", fields)
             scope["extensions"] = {"http.response.trailers": {}}
-            scope[WHOLE], scope[GONE] = request.is_whole, request.when_gone
+            scope[BODY_COMPLETE_KEY], scope[GONE] = (
+                request.is_body_buffered,
+                request.set_disconnect_callback,
+            )
             await self._app(scope, request.receive, request.send)
         except Exception:
             log.exception(
-                "an error in the agent has ended a request", extra=log_event("http.request_failed")
+                "aborting an HTTP/2 request after an unexpected error",
+                extra=log_event("http.request_failed"),
             )
         finally:
             request.close()
-            self.say()
-            del self._requests[request.number]
-            if not self._requests and not self._idles():
+            self.queue_output()
+            del self._requests[request.stream_id]
+            if not self._requests and not self._on_idle():
                 connection.cancel()
 
 
 class Request:
-    """One request, as far as it has come, and its answer."""
+    """The state of one HTTP/2 stream, with its ASGI `receive` and `send` functions."""
 
-    def __init__(self, connection: Http2, number: int) -> None:
-        self.number = number
+    def __init__(self, connection: Http2, stream_id: int) -> None:
+        self.stream_id = stream_id
         self.is_head = False
-        self.waits = False
-        """Whether the client sends the body only when it is asked to."""
+        self.expects_continue = False
+        """Whether the client is waiting for ``100 Continue`` before it sends the body."""
         self._connection = connection
         self._http = connection.http
-        self._parts: list[bytes] = []
-        """What has come of the body, and the application has not taken."""
-        self._untaken = 0
-        """The bytes by which that counts against what the client may send."""
-        self._news = trio.Event()
+        self._chunks: list[bytes] = []
+        """Body chunks that have not been delivered to the application yet."""
+        self._unacknowledged_bytes = 0
+        """Flow-controlled size of `_chunks`, which is credited back to the client on delivery."""
+        self._wakeup = trio.Event()
         self._is_complete = False
-        self._is_taken = False
+        self._end_delivered = False
         self._has_trailers = False
-        self._is_answered = False
-        self._is_gone = False
-        self._when_gone: Callable[[], None] | None = None
+        self._response_complete = False
+        self._is_disconnected = False
+        self._disconnect_callback: Callable[[], None] | None = None
 
     @property
-    def is_whole(self) -> bool:
-        """Whether the next part of the body is all of it."""
-        return self._is_complete and not self._is_taken
+    def is_body_buffered(self) -> bool:
+        """Whether the next `receive` will return all the remaining body."""
+        return self._is_complete and not self._end_delivered
 
-    def add(self, data: bytes, length: int) -> None:
-        """A part of the body has come, which took so many bytes."""
-        self._untaken += length
-        self._parts.append(data)
-        self._news.set()
+    def on_data(self, data: bytes, length: int) -> None:
+        """Buffer a body chunk that used `length` bytes of the flow-control window."""
+        self._unacknowledged_bytes += length
+        self._chunks.append(data)
+        self._wakeup.set()
 
-    def complete(self) -> None:
-        """All of the body has come."""
+    def on_end_stream(self) -> None:
         self._is_complete = True
-        self._news.set()
+        self._wakeup.set()
 
-    def end(self) -> None:
-        """The client has given up, or has gone."""
-        self._is_gone = True
-        self._news.set()
-        if self._when_gone is not None:
-            self._when_gone()
+    def on_disconnect(self) -> None:
+        """Handle a stream reset or the loss of the connection."""
+        self._is_disconnected = True
+        self._wakeup.set()
+        if self._disconnect_callback is not None:
+            self._disconnect_callback()
 
-    def when_gone(self, do: Callable[[], None]) -> None:
-        """Have this done when the client has given up, or has gone."""
-        self._when_gone = do
-        if self._is_gone:
-            do()
+    def set_disconnect_callback(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when the client resets the stream or disconnects, or now if it has."""
+        self._disconnect_callback = callback
+        if self._is_disconnected:
+            callback()
 
     def close(self) -> None:
-        """The application has ended: tell the client if it has not got all, or still sends."""
-        self._http.acknowledge_received_data(self._untaken, self.number)
-        if not self._is_gone and not (self._is_complete and self._is_answered):
-            error = ErrorCodes.NO_ERROR if self._is_answered else ErrorCodes.INTERNAL_ERROR
-            self._http.reset_stream(self.number, error)
+        """Release the stream after the application has returned.
+
+        The stream is reset if the response is incomplete or the client is still sending.
+        """
+        self._http.acknowledge_received_data(self._unacknowledged_bytes, self.stream_id)
+        if not self._is_disconnected and not (self._is_complete and self._response_complete):
+            error = ErrorCodes.NO_ERROR if self._response_complete else ErrorCodes.INTERNAL_ERROR
+            self._http.reset_stream(self.stream_id, error)
 
     async def receive(self) -> Message:
-        """The next part of the body, and after its end whether the client has gone."""
-        if self.waits and not self._is_gone:
-            self.waits = False
-            self._http.send_headers(self.number, [(b":status", b"100")])
-            self._connection.say()
-        while not (self._parts or self.is_whole):
-            if self._is_gone:
+        """Return the next body chunk, or after the body, wait for the client to disconnect."""
+        if self.expects_continue and not self._is_disconnected:
+            self.expects_continue = False
+            self._http.send_headers(self.stream_id, [(b":status", b"100")])
+            self._connection.queue_output()
+        while not (self._chunks or self.is_body_buffered):
+            if self._is_disconnected:
                 return {"type": "http.disconnect"}
-            self._news = trio.Event()
-            await self._news.wait()
-        data, self._parts = b"".join(self._parts), []
-        length, self._untaken = self._untaken, 0
-        self._http.acknowledge_received_data(length, self.number)
-        self._connection.say()
-        self._is_taken = self._is_complete
+            self._wakeup = trio.Event()
+            await self._wakeup.wait()
+        data, self._chunks = b"".join(self._chunks), []
+        length, self._unacknowledged_bytes = self._unacknowledged_bytes, 0
+        self._http.acknowledge_received_data(length, self.stream_id)
+        self._connection.queue_output()
+        self._end_delivered = self._is_complete
         return {"type": "http.request", "body": data, "more_body": not self._is_complete}
 
     async def send(self, message: Message) -> None:
-        """Send a part of the answer, as soon as the client takes it. Its last parts go together."""
-        if self._is_gone:
+        """Implement ASGI `send`, waiting for flow control if necessary.
+
+        The final body chunk is not flushed, so it goes out in the same write as any trailers.
+        """
+        if self._is_disconnected:
             await trio.lowlevel.checkpoint()
         elif message["type"] == "http.response.body":
             more = message.get("more_body", False)
             await self._send_body(b"" if self.is_head else message.get("body", b""), more=more)
         elif message["type"] == "http.response.start":
-            self.waits = False
+            self.expects_continue = False
             self._has_trailers = message.get("trailers", False)
             status = (b":status", b"%d" % message["status"])
-            headers = [status, *message.get("headers", ()), (b"date", date(int(time.time())))]
-            self._http.send_headers(self.number, headers)
+            headers = [status, *message.get("headers", ()), (b"date", http_date(int(time.time())))]
+            self._http.send_headers(self.stream_id, headers)
         else:
-            self._is_answered = True
-            self._http.send_headers(self.number, message["headers"], end_stream=True)
-        self._connection.say()
+            self._response_complete = True
+            self._http.send_headers(self.stream_id, message["headers"], end_stream=True)
+        self._connection.queue_output()
 
     async def _send_body(self, data: bytes, *, more: bool) -> None:
         start = 0
         while start < len(data):
-            room = self._http.local_flow_control_window(self.number)
-            if room > 0:
-                end = min(start + min(room, SENT_MAX), len(data))
+            window = self._http.local_flow_control_window(self.stream_id)
+            if window > 0:
+                end = min(start + min(window, MAX_SEND_BATCH_BYTES), len(data))
                 while start < end:
                     size = min(end - start, self._http.max_outbound_frame_size)
-                    self._http.send_data(self.number, data[start : start + size])
+                    self._http.send_data(self.stream_id, data[start : start + size])
                     start += size
                 if more or start < len(data):
                     await self._connection.flush()
             else:
-                await self._connection.room.park()
-            if self._is_gone:
+                await self._connection.window_opened.park()
+            if self._is_disconnected:
                 return
         if not more and not self._has_trailers:
-            self._is_answered = True
-            self._http.end_stream(self.number)
+            self._response_complete = True
+            self._http.end_stream(self.stream_id)

@@ -1,4 +1,4 @@
-"""What every request passes before its route: see `Entrance`."""
+"""ASGI middleware for origin checks, authentication, body limits and path normalization."""
 
 from __future__ import annotations
 
@@ -13,60 +13,63 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coterie.agent.access.origin_checks import cookie_name, is_own_page
-from coterie.agent.access.origin_checks import refusal as sender_refusal
+from coterie.agent.access.origin_checks import refusal as check_origin
 from coterie.agent.access.tokens import Token, TokenFile
 from coterie.agent.grpc.framing import REVOKED, SEND, Refusal, is_call
 from coterie.agent.http.operations import TYPES
 from coterie.agent.http.requests.bodies import (
     BODY_BYTES_MAX,
-    once,
     read_body,
+    replay_body,
     too_large,
     whole_body,
 )
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.http.requests.routing import TOKEN, token_of
+from coterie.agent.http.requests.routing import TOKEN, authenticate
 from coterie.node.errors import SPEAKS_HTTPS
 
-STREAMED = {
+STREAMED_ROUTES = {
     ("POST", "/v1/restore"),
     ("POST", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"),
 }
-"""The requests whose body their route reads: it is large, or its client waits for an answer to the
-first part.
+"""Routes that read the request body themselves, because the body is large or the client expects a
+response before it has finished sending.
 """
 
-PAGE = re.compile("/(dashboard/.*)?")
-"""The paths of the dashboard and its files, which have no secrets: it asks for the token itself."""
+DASHBOARD_PATH = re.compile("/(dashboard/.*)?")
+"""Matches the dashboard and its static files. They contain no secrets and need no token, so the
+page can load and then prompt for a token.
+"""
 
-NAMED = "|".join(
+NAMED_RESOURCES = "|".join(
     (*(each.path for each in TYPES.values()), "presence|owners|leaders|services|checks")
 )
-"""The paths that go on with a name, which may be in the query instead."""
+"""Resources whose path continues with a name, which the client may pass in the query instead."""
 
-_DATA = re.compile(f"/v1/({NAMED})(/.*)?")
-_DATA_TO_DELETE = re.compile(f"/v1/({NAMED}|names)(/.*)?")
+_NAMED_PATH = re.compile(f"/v1/({NAMED_RESOURCES})(/.*)?")
+_NAMED_DELETE_PATH = re.compile(f"/v1/({NAMED_RESOURCES}|names)(/.*)?")
 
-SMALL_BYTES = 1024
-"""The most bytes of a probe over gRPC, which has the name of a service."""
+MAX_PROBE_BODY_BYTES = 1024
+"""Maximum body size of a gRPC health check, which contains only a service name."""
 
-USELESS_SECONDS = 1.0
-"""Seconds for which a body is read that changes nothing: enough for one on its way."""
+DRAIN_TIMEOUT_SECONDS = 1.0
+"""Maximum time to spend reading an unneeded body. This is enough for data already in flight."""
 
 
-class Entrance:
-    """What every request passes before its route.
+class RequestMiddleware:
+    """ASGI middleware that checks and prepares every request before routing.
 
-    * Its body is read to the end, here or by its route. A client that still sends does not hear an
-      answer, and a body that nobody reads would hold the connection.
-    * It is refused before its body is sent, if the client waits for that (``Expect``).
-    * It is refused when a web page may have sent it, or without a token where `tokens` are asked
-      for; but not where `anyone` may ask, as for probes.
-    * A token may come in the cookie of the dashboard, if a page of this agent sends the request.
-    * Its body is waited for only briefly where it is of little use: for a request that is refused
-      or needs no token, and where no route has large `bodies`. Strangers could hold all connections
-      with bodies that never end.
-    * Its target becomes the path by which it is routed: not decoded, for a name may hold a slash.
+    * The body is always read to the end, either here or by the route. A client that is still
+      sending would not see the response, and an unread body would tie up the connection.
+    * With ``Expect: 100-continue``, a rejection is sent before the client sends the body.
+    * A request is rejected if a foreign web page may have sent it, or if `tokens` is set and the
+      request has no valid token. `allow_all` disables both checks, for example for probes.
+    * The token may be in the dashboard's cookie if the request comes from the agent's own page.
+    * The body gets only a short timeout if the request is rejected, if it is for the dashboard's
+      public files, or if `accepts_bodies` is false. Otherwise untrusted clients could occupy every
+      connection with bodies that never end.
+    * Routing uses the raw request target without percent-decoding, because a name can contain a
+      slash.
     """
 
     def __init__(
@@ -74,29 +77,35 @@ class Entrance:
         app: ASGIApp,
         *,
         tokens: TokenFile | None = None,
-        anyone: bool = False,
-        bodies: bool = True,
+        allow_all: bool = False,
+        accepts_bodies: bool = True,
     ) -> None:
         self.app = app
         self.tokens = tokens
-        self.anyone = anyone
-        self.bodies = bodies
+        self.allow_all = allow_all
+        self.accepts_bodies = accepts_bodies
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":  # no route is for WebSockets
+        # No route supports WebSockets, so leave the rejection to the router.
+        if scope["type"] != "http":
             await self.app(scope, receive, send)
             return
-        site, path = _target(scope)
-        refusal = None if self.anyone else self._refusal(scope, site, path)
-        streamed = self.bodies and (scope["method"], scope["path"]) in STREAMED
-        if refusal is None and not streamed and _waits(scope) and _length(scope) > BODY_BYTES_MAX:
-            refusal = too_large(BODY_BYTES_MAX)
-        if refusal is not None:
-            await refuse(refusal, scope, receive, send)
+        authority, path = _parse_target(scope)
+        rejection = None if self.allow_all else self._check_access(scope, authority, path)
+        streamed = self.accepts_bodies and (scope["method"], scope["path"]) in STREAMED_ROUTES
+        if (
+            rejection is None
+            and not streamed
+            and _expects_continue(scope)
+            and _content_length(scope) > BODY_BYTES_MAX
+        ):
+            rejection = too_large(BODY_BYTES_MAX)
+        if rejection is not None:
+            await reject(rejection, scope, receive, send)
             return
         body: bytes | Problem = b""
-        if not self.bodies or PAGE.fullmatch(path):
-            body = await _pass_over(receive)
+        if not self.accepts_bodies or DASHBOARD_PATH.fullmatch(path):
+            body = await _drain_body(receive)
         elif not streamed:
             body = await whole_body(scope, receive)
         try:
@@ -104,151 +113,165 @@ class Entrance:
             if isinstance(body, Problem):
                 raise body
         except Problem as problem:
-            await _response(problem, scope)(scope, receive, send)
+            await _problem_response(problem, scope)(scope, receive, send)
             return
         scope[SEND] = send
-        receive = receive if streamed else once(body, receive)
+        receive = receive if streamed else replay_body(body, receive)
         if scope["method"] != "HEAD" and TOKEN not in scope:
             await self.app(scope, receive, send)
             return
-        with trio.CancelScope() as answering:
+        with trio.CancelScope() as response_scope:
             if scope["method"] == "HEAD":
-                send = _head_only(send, answering)
+                send = _head_only(send, response_scope)
             elif self.tokens is not None:
-                send = _while_known(scope, self.tokens, send, answering)
+                send = _until_revoked(scope, self.tokens, send, response_scope)
             await self.app(scope, receive, send)
 
-    def _refusal(self, scope: Scope, site: str | None, path: str) -> Problem | None:
-        """Why a request is not answered, whatever it asks for."""
-        headers = {  # the first of each name; `Headers` raises an error for each that is absent
+    def _check_access(self, scope: Scope, authority: str | None, path: str) -> Problem | None:
+        """Run the origin and token checks, and return a `Problem` if either fails.
+
+        On success, the client's token, if required, is stored in `scope`.
+        """
+        # Keep the first value of each header. A dict is cheaper than `Headers`, which raises an
+        # exception internally for every missing header.
+        headers = {
             name.decode("latin-1"): value.decode("latin-1")
             for name, value in reversed(scope["headers"])
         }
         try:
-            if why := sender_refusal(
-                headers, scope["scheme"], site, anywhere=self.tokens is not None
+            if reason := check_origin(
+                headers, scope["scheme"], authority, anywhere=self.tokens is not None
             ):
-                raise Problem(403, why)
-            if self.tokens is not None and not PAGE.fullmatch(path):
-                shown = headers.get("authorization") or _from_cookie(headers, scope["scheme"])
-                scope[TOKEN] = token_of(shown, self.tokens)
+                raise Problem(403, reason)
+            if self.tokens is not None and not DASHBOARD_PATH.fullmatch(path):
+                credentials = headers.get("authorization") or _from_cookie(headers, scope["scheme"])
+                scope[TOKEN] = authenticate(credentials, self.tokens)
         except Problem as problem:
             return problem
         return None
 
 
-async def refuse(problem: Problem, scope: Scope, receive: Receive, send: Send) -> None:
-    """Answer a request whose body is of no use. A client that waits to be asked for it keeps it."""
-    if not _waits(scope):
-        await _pass_over(receive)
-    await _response(problem, scope)(scope, receive, send)
+async def reject(problem: Problem, scope: Scope, receive: Receive, send: Send) -> None:
+    """Send an error response after draining the request body.
+
+    A client that is waiting for ``100 Continue`` is not asked to send its body.
+    """
+    if not _expects_continue(scope):
+        await _drain_body(receive)
+    await _problem_response(problem, scope)(scope, receive, send)
 
 
-async def refuse_plain(scope: Scope, receive: Receive, send: Send) -> None:
-    """Answer clients that should have begun with TLS."""
+async def reject_plaintext(scope: Scope, receive: Receive, send: Send) -> None:
+    """Respond with an error to a client that sent plain HTTP to a TLS listener."""
     if scope["type"] == "http":
-        await refuse(Problem(400, SPEAKS_HTTPS), scope, receive, send)
+        await reject(Problem(400, SPEAKS_HTTPS), scope, receive, send)
 
 
-async def _pass_over(receive: Receive) -> bytes:
-    """Read a body that is hardly of use, as far as it is on its way. Only a small one is kept."""
+async def _drain_body(receive: Receive) -> bytes:
+    """Read the body with a short timeout. Return ``b""`` unless it is small and complete."""
     body: bytes | Problem = b""
-    with trio.move_on_after(USELESS_SECONDS):
-        body = await read_body(receive, SMALL_BYTES)
+    with trio.move_on_after(DRAIN_TIMEOUT_SECONDS):
+        body = await read_body(receive, MAX_PROBE_BODY_BYTES)
     return b"" if isinstance(body, Problem) else body
 
 
-def _response(problem: Problem, scope: Scope) -> Response:
-    """The problem in the form that the client reads."""
+def _problem_response(problem: Problem, scope: Scope) -> Response:
+    """Render `problem` as a gRPC status for a gRPC call, and as problem details otherwise."""
     return Refusal(problem) if is_call(scope) else problem.response()
 
 
-def _waits(scope: Scope) -> bool:
-    """Whether the client asks before it sends the body (RFC 9110, section 10.1.1)."""
-    asks = any(
+def _expects_continue(scope: Scope) -> bool:
+    """Return whether the client is waiting for ``100 Continue`` (RFC 9110, section 10.1.1)."""
+    has_expectation = any(
         name == b"expect" and value.lower() == b"100-continue" for name, value in scope["headers"]
     )
-    return asks and scope["http_version"] != "1.0"
+    return has_expectation and scope["http_version"] != "1.0"
 
 
-def _length(scope: Scope) -> int:
-    """The bytes that the body has by its head; 0 when that does not tell."""
+def _content_length(scope: Scope) -> int:
+    """Return the value of ``Content-Length``, or 0 if the header is missing or invalid."""
     length = Headers(scope=scope).get("content-length", "")
     return int(length) if length.isascii() and length.isdigit() else 0
 
 
-def _target(scope: Scope) -> tuple[str | None, str]:
-    """The site and the path that the request line names. It has a site when it is a whole URL, as
-    for a proxy, or when the request has no ``Host``.
+def _parse_target(scope: Scope) -> tuple[str | None, str]:
+    """Split the request target into an authority and a path.
+
+    The authority is None unless the target is in absolute form, as in a request to a proxy.
     """
     target = scope["raw_path"].decode("utf-8", "surrogateescape")
     if target.startswith("/"):
         return None, target
-    _, mark, rest = target.partition("://")
-    site, slash, path = rest.partition("/")
-    return (site, slash + path or "/") if mark else (None, target)
+    _, separator, rest = target.partition("://")
+    authority, slash, path = rest.partition("/")
+    return (authority, slash + path or "/") if separator else (None, target)
 
 
 def _from_cookie(headers: Mapping[str, str], scheme: str) -> str | None:
-    """The token in the cookie, as a header would have it. Browsers add cookies to requests of pages
-    of all ports, and those of other ones must not use it.
+    """Return the token in the dashboard's cookie, formatted as an ``Authorization`` value.
+
+    Browsers do not isolate cookies by port, so the cookie is ignored unless the request comes from
+    the agent's own page.
     """
     token = cookie_parser(headers.get("cookie", "")).get(cookie_name(headers))
     return f"Bearer {token}" if token and is_own_page(headers, scheme) else None
 
 
 def _routed_path(path: str, scope: Scope) -> str:
-    """The path of a request, with the name and the key that its query may have instead.
+    """Return the path to route by, with any name and key from the query inserted as segments.
 
-    Many clients remove the segments ``.`` and ``..`` from a path: ``/v1/maps/m/.`` arrives as
-    ``/v1/maps/m/`` and would change the entry with the empty key. So a path that ends with a slash
-    is refused here, unless its client sends no ``User-Agent``: those that change paths all do.
+    Many clients remove ``.`` and ``..`` segments, so ``/v1/maps/m/.`` arrives as ``/v1/maps/m/``
+    and would change the entry with the empty key. A path with a trailing slash is therefore
+    rejected, unless the request has no ``User-Agent``. Every client that normalizes paths sends
+    that header.
     """
     if not scope["query_string"] and not path.endswith("/"):
         return path
-    data = (_DATA_TO_DELETE if scope["method"] == "DELETE" else _DATA).fullmatch(path)
-    if data is None:
+    match = (_NAMED_DELETE_PATH if scope["method"] == "DELETE" else _NAMED_PATH).fullmatch(path)
+    if match is None:
         return path
-    kind, rest = data[1], data[2] or ""
+    kind, rest = match[1], match[2] or ""
     query = QueryParams(scope["query_string"])
     name, key = query.get("name"), query.get("key", query.get("element"))
     if name is None and key is None:
         if rest.endswith("/") and "user-agent" in Headers(scope=scope):
-            what = (
-                "the path ends with a slash, which many clients make of the segments '.' and '..'"
-            )
-            raise Problem(400, f"{what}: put such a name or key into the query, ?name= or ?key=")
+            reason = "ambiguous trailing slash: many clients produce one from a '.' or '..' segment"
+            raise Problem(400, f"{reason}; pass such a name or key as ?name= or ?key= instead")
         return path
     before = "" if name is None else "/" + quote(name, safe="")
     after = "" if key is None else "/" + quote(key, safe="")
     return f"/v1/{kind}{before}{rest.removesuffix('/')}{after}"
 
 
-def _head_only(send: Send, answering: trio.CancelScope) -> Send:
-    """Send the head of an answer and cancel the rest, which may be a stream without an end."""
+def _head_only(send: Send, response_scope: trio.CancelScope) -> Send:
+    """Wrap `send` to send only the response head and cancel the body, which may be endless."""
 
     async def send_head(message: Message) -> None:
         await send(message)
         if message["type"] == "http.response.start":
             await send({"type": "http.response.body"})
-            answering.cancel()
+            response_scope.cancel()
         await trio.lowlevel.checkpoint()
 
     return send_head
 
 
-def _while_known(scope: Scope, known: TokenFile, send: Send, answering: trio.CancelScope) -> Send:
-    """Send an answer, and break it off when its token is no longer valid: a stream has no end, but
-    it says something every few seconds.
+def _until_revoked(
+    scope: Scope, token_file: TokenFile, send: Send, response_scope: trio.CancelScope
+) -> Send:
+    """Wrap `send` to abort the response once the client's token is no longer valid.
+
+    An event stream never ends by itself, but its keep-alive comments trigger this check every few
+    seconds.
     """
     token: Token = scope[TOKEN]
 
-    async def send_on(message: Message) -> None:
-        if known.has(token):
+    async def send_if_valid(message: Message) -> None:
+        if token_file.has(token):
             await send(message)
         else:
             scope[REVOKED] = True
-            answering.cancel()
+            response_scope.cancel()
             await trio.lowlevel.checkpoint()
 
-    return send_on
+    return send_if_valid

@@ -1,8 +1,8 @@
-"""The description of this interface for programs: `/openapi.json`, in OpenAPI 3.1.
+"""Generates `/openapi.json`, the OpenAPI 3.1 description of the HTTP API.
 
-It is made of the routes that the agent answers, so it has all of them and no other. The summary of
-an operation is the first sentence of its handler's docstring; `described` adds what is known beyond
-that.
+The document is built from the agent's actual routes, so it lists exactly the routes that exist. The
+description of an operation is its handler's docstring, and the summary is the text up to the first
+period, colon or semicolon. Parameters and schemas come from the `described` decorator.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from coterie import __version__
-from coterie.agent.http.requests.bodies import answer
-from coterie.agent.http.requests.idempotency import tagged
+from coterie.agent.http.requests.bodies import json_response
+from coterie.agent.http.requests.idempotency import with_etag
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import (
-    WAITS,
-    Details,
+    ACK_PARAMETERS,
+    RouteDetails,
     Schema,
     described,
     fields,
@@ -31,44 +31,44 @@ from coterie.agent.http.requests.schemas import (
 )
 from coterie.agent.http.requests.serializers import INSTANCE, MEMBER
 
-ABOUT = """\
-Cluster membership and replicated data of one agent. An error is a problem of RFC 9457, and after a
-status of 4xx nothing was changed. Names and keys are any text, percent-encoded; the names '.' and
-'..' go into the query, as ?name= and ?key=."""
+API_DESCRIPTION = """\
+Cluster membership and replicated data, as served by one agent. Errors are problem details (RFC
+9457), and a request that fails with a 4xx status changes nothing. Names and keys are arbitrary
+strings and must be percent-encoded. Pass '.' and '..' in the query instead, as ?name= or ?key=."""
 
-REFUSAL = fields(title=str, status=int, detail=str)
+PROBLEM_SCHEMA = fields(title=str, status=int, detail=str)
 
-PROBLEM = {
-    "description": "the request was not carried out as asked, and why",
-    "content": {"application/problem+json": {"schema": REFUSAL}},
+PROBLEM_RESPONSE = {
+    "description": "The request failed. The body explains why.",
+    "content": {"application/problem+json": {"schema": PROBLEM_SCHEMA}},
 }
 
-SCHEMAS: Mapping[str, Schema] = {"Problem": REFUSAL, "Member": MEMBER, "Instance": INSTANCE}
-"""The objects in several answers. A client that is made from the description has one type for each.
+SCHEMAS: Mapping[str, Schema] = {"Problem": PROBLEM_SCHEMA, "Member": MEMBER, "Instance": INSTANCE}
+"""Schemas shared by several responses. They are named so that generated clients get a single type
+for each.
 """
 
 WRITE_HEADERS = {
-    "Idempotency-Key": "a repetition with this key is not carried out again",
-    "Prefer": "`return=minimal` and `respond-async` are known",
-    "If-Match": "the ETag that the value must have",
-    "If-None-Match": "`*`: there must be no value",
+    "Idempotency-Key": "A retry with the same key is not executed again.",
+    "Prefer": "The supported preferences are `return=minimal` and `respond-async`.",
+    "If-Match": "Write only if the current value has this ETag.",
+    "If-None-Match": "With `*`, write only if the value does not exist.",
 }
 
 
 class OpenApiRoutes(Resource):
     def __init__(self, routes: Sequence[Route]) -> None:
-        """The description is of these routes."""
-        self._described = routes
+        self._routes = routes
 
     @route("GET /openapi.json", "read", "*")
-    @described(answer=fields(openapi=str, paths=mapping(Any)))
+    @described(response=fields(openapi=str, paths=mapping(Any)))
     async def document(self, request: Request) -> Response:
-        """This description, in OpenAPI 3.1."""
-        return tagged(request, answer(description([*self._described, *self.routes()])))
+        """Get this OpenAPI 3.1 document."""
+        return with_etag(request, json_response(build_document([*self._routes, *self.routes()])))
 
 
-def description(routes: Sequence[Route]) -> dict[str, Any]:
-    """What OpenAPI has to say of these routes."""
+def build_document(routes: Sequence[Route]) -> dict[str, Any]:
+    """Build the OpenAPI document for `routes`."""
     paths: dict[str, dict[str, Any]] = {}
     for each in routes:
         for method in sorted((each.methods or set()) - {"HEAD"}):
@@ -76,36 +76,36 @@ def description(routes: Sequence[Route]) -> dict[str, Any]:
             paths.setdefault(each.path_format, {})[method.lower()] = operation
     document = {
         "openapi": "3.1.0",
-        "info": {"title": "coterie", "version": __version__, "description": ABOUT},
+        "info": {"title": "coterie", "version": __version__, "description": API_DESCRIPTION},
         "paths": paths,
         "components": {
             "schemas": {name: dict(schema) for name, schema in SCHEMAS.items()},
-            "responses": {"Problem": PROBLEM},
+            "responses": {"Problem": PROBLEM_RESPONSE},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
         "security": [{}, {"token": []}],
     }
-    return {key: _referring(part) for key, part in document.items()}
+    return {key: _with_refs(part) for key, part in document.items()}
 
 
-def _referring(part: Any) -> Any:
-    """A part of the description as JSON, with references in the place of `SCHEMAS`."""
+def _with_refs(part: Any) -> Any:
+    """Convert part of the document to JSON, replacing each of `SCHEMAS` with a ``$ref``."""
     for name, known in SCHEMAS.items():
         if part is known:
             return {"$ref": f"#/components/schemas/{name}"}
     if part is Any or isinstance(part, type):
         return schema(part)
     if isinstance(part, Mapping):
-        return {key: _referring(each) for key, each in part.items()}
-    return [_referring(each) for each in part] if isinstance(part, (list, tuple)) else part
+        return {key: _with_refs(each) for key, each in part.items()}
+    return [_with_refs(each) for each in part] if isinstance(part, (list, tuple)) else part
 
 
 def _operation(route: Route, method: str) -> dict[str, Any]:
-    """A method of a route."""
+    """Build the OpenAPI operation object for one method of `route`."""
     text = " ".join((getdoc(route.endpoint) or route.name).split())
-    details: Details = getattr(route.endpoint, "details")  # noqa: B009
+    details: RouteDetails = getattr(route.endpoint, "details")  # noqa: B009
     segments = route.path_format.split("/")
-    content: dict[str, Any] = {details.media: {"schema": details.answer}}
+    content: dict[str, Any] = {details.media_type: {"schema": details.response}}
     if details.may_stream:
         content["text/event-stream"] = {}
     operation: dict[str, Any] = {
@@ -115,38 +115,38 @@ def _operation(route: Route, method: str) -> dict[str, Any]:
         "tags": [segments[2] if segments[1:2] == ["v1"] else "agent"],
         "parameters": [*_parameters(route, details)],
         "responses": {
-            "200": {"description": "done", "content": content},
+            "200": {"description": "Success.", "content": content},
             "4XX": {"$ref": "#/components/responses/Problem"},
             "5XX": {"$ref": "#/components/responses/Problem"},
         },
     }
     if method == "GET":
-        operation["responses"]["304"] = {"description": "the client has this already"}
+        operation["responses"]["304"] = {"description": "The client's cached copy is current."}
     if details.writes:
-        held = fields(reached=int, wanted=int)
+        ack_counts = fields(reached=int, wanted=int)
         operation["responses"] |= {
             "202": {
-                "description": "written, and not yet held by as many members",
-                "content": {"application/json": {"schema": held}},
+                "description": "Written, but not yet acknowledged by enough members.",
+                "content": {"application/json": {"schema": ack_counts}},
             },
-            "204": {"description": "done, as the client prefers it"},
+            "204": {"description": "Success, with no body because of `return=minimal`."},
         }
     if details.body is not None:
-        body = {details.takes: {"schema": details.body}}
-        operation["requestBody"] = {"required": not details.may_be_empty, "content": body}
+        body = {details.body_media_type: {"schema": details.body}}
+        operation["requestBody"] = {"required": not details.body_optional, "content": body}
     return operation
 
 
-def _parameters(route: Route, details: Details) -> list[Mapping[str, Any]]:
-    """The parameters of the path, the query and the headers."""
-    query = {**details.query, **(WAITS if details.writes else {})}
+def _parameters(route: Route, details: RouteDetails) -> list[Mapping[str, Any]]:
+    """Build the OpenAPI parameter objects for the path, query and headers of `route`."""
+    query = {**details.query, **(ACK_PARAMETERS if details.writes else {})}
     return [
         *(
             {"name": name, "in": "path", "required": True, "schema": str}
             for name in route.param_convertors
         ),
         *(
-            {"name": name, "in": "query", "schema": kind, "required": name in details.needs}
+            {"name": name, "in": "query", "schema": kind, "required": name in details.required}
             for name, kind in query.items()
         ),
         *(

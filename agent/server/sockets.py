@@ -1,7 +1,8 @@
-"""The socket of a connection: who is at its ends, and how it is read and written.
+"""Endpoint addresses and fast I/O for the socket of a connection.
 
-A stream of trio lets all other tasks run with each call, and tries to read before anything can be
-there. That took a third of the time of a request, so sockets without TLS are used directly.
+A trio stream yields to the scheduler on every call, and attempts a read before any data can have
+arrived. That overhead took a third of the time of a request, so plaintext sockets are read and
+written directly.
 """
 
 from __future__ import annotations
@@ -12,25 +13,28 @@ from typing import Any
 
 import trio
 
-from coterie.agent.server.auditing import user_of
+from coterie.agent.server.auditing import peer_credentials
 
 Stream = trio.SocketStream | trio.SSLStream[trio.SocketStream]
 
 
-def ends_of(stream: Stream) -> dict[str, Any]:
-    """What the ASGI scopes of all requests on a connection say of it."""
-    plain = stream if isinstance(stream, trio.SocketStream) else stream.transport_stream
-    has_place = plain.socket.family in (AF_INET, AF_INET6)
+def connection_scope(stream: Stream) -> dict[str, Any]:
+    """Return the ASGI scope entries that all requests on this connection share."""
+    transport = stream if isinstance(stream, trio.SocketStream) else stream.transport_stream
+    is_inet = transport.socket.family in (AF_INET, AF_INET6)
     return {
-        "scheme": "http" if plain is stream else "https",
-        "client": _client(plain.socket) if has_place else None,
-        "server": plain.socket.getsockname()[:2] if has_place else None,
-        "state": user_of(plain),
+        "scheme": "http" if transport is stream else "https",
+        "client": _client_address(transport.socket) if is_inet else None,
+        "server": transport.socket.getsockname()[:2] if is_inet else None,
+        "state": peer_credentials(transport),
     }
 
 
-def _client(connected: trio.socket.SocketType) -> tuple[str, int] | None:
-    """The address of the client; None when it has gone, like a balancer that only connects."""
+def _client_address(connected: trio.socket.SocketType) -> tuple[str, int] | None:
+    """Return the client's address, or None if it has already disconnected.
+
+    This happens with load balancers that check health by connecting and closing immediately.
+    """
     try:
         host, port = connected.getpeername()[:2]
     except OSError:
@@ -38,15 +42,18 @@ def _client(connected: trio.socket.SocketType) -> tuple[str, int] | None:
     return host, port
 
 
-async def read(stream: Stream, most: int) -> bytes:
-    """What the client sends next; nothing when it has gone. Other tasks run before."""
+async def read(stream: Stream, max_bytes: int) -> bytes:
+    """Read up to `max_bytes`, or return ``b""`` if the client has disconnected.
+
+    This always yields to the scheduler before reading.
+    """
     try:
         if not isinstance(stream, trio.SocketStream):
-            return bytes(await stream.receive_some(most))
-        while (file := stream.socket.fileno()) >= 0:
-            await trio.lowlevel.wait_readable(file)
+            return bytes(await stream.receive_some(max_bytes))
+        while (fd := stream.socket.fileno()) >= 0:
+            await trio.lowlevel.wait_readable(fd)
             try:
-                return os.read(file, most)
+                return os.read(fd, max_bytes)
             except BlockingIOError:
                 continue
     except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
@@ -54,15 +61,17 @@ async def read(stream: Stream, most: int) -> bytes:
     return b""
 
 
-async def write_last(stream: Stream, data: bytes) -> None:
-    """As `send_all`, for a task that waits for something else next: unless the socket is full, no
-    other task runs meanwhile.
+async def write_without_yield(stream: Stream, data: bytes) -> None:
+    """Send `data` like `send_all`, but skip the checkpoint unless the socket buffer is full.
+
+    Use this only in a task that is about to block anyway, or it could starve other tasks.
     """
     if isinstance(stream, trio.SocketStream):
         try:
             data = data[os.write(stream.socket.fileno(), data) :]
         except OSError:
-            pass  # it is full, or `send_all` says what is wrong
+            # Either the buffer is full, or `send_all` will raise the error again.
+            pass
         else:
             if not data:
                 return

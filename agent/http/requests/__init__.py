@@ -1,1 +1,1 @@
-"""What all resources share: bodies, errors, permissions, conditions, descriptions, streams."""
+"""Infrastructure shared by all handlers: routing, bodies, errors, schemas and event streams."""

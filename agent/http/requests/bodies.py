@@ -1,7 +1,8 @@
-"""JSON over HTTP: reading the bodies of requests and writing answers.
+"""Helpers that read request bodies and query parameters, and build JSON responses.
 
-Replicated values can be more than JSON has, and `node.plain` shows them. Its forms are for reading
-only: a value that is written over HTTP is stored as the JSON that it is.
+Replicated values can contain data that JSON cannot represent, such as bytes and infinities.
+Responses encode such data with `node.json_values.plain`. The encoding is one-way: a value written
+over HTTP is stored as ordinary JSON, even if it looks like one of the encoded forms.
 """
 
 from __future__ import annotations
@@ -31,25 +32,29 @@ U = TypeVar("U")
 
 BODY_BYTES_MAX = 4 * 1024 * 1024
 
-UNNAMED = ("", "text/plain", "application/octet-stream", "application/x-www-form-urlencoded")
-"""The types that clients give to a body when they are told none."""
+GENERIC_MEDIA_TYPES = (
+    "",
+    "text/plain",
+    "application/octet-stream",
+    "application/x-www-form-urlencoded",
+)
+"""Content types that HTTP clients send by default when the user has not chosen a type."""
 
-TAKEN = {"Accept": "application/json", "Accept-Encoding": "identity"}
-"""The headers of a refusal of any other body."""
+ACCEPT_HEADERS = {"Accept": "application/json", "Accept-Encoding": "identity"}
+"""Headers of a 415 response, which list the supported media type and content coding."""
 
-BODY_SECONDS = 60.0
-"""Seconds in which the body of a request has to arrive."""
+BODY_TIMEOUT_SECONDS = 60.0
+"""Maximum time to receive a request body."""
 
 
 SLICE_SECONDS = 0.002
-"""Seconds for which the items of a long answer are gathered before other tasks run."""
+"""Time to spend building one slice of a large response before yielding to other tasks."""
 
-SLICE_ITEMS = 64
-"""Items after which the time is looked at."""
+ITEMS_PER_TIME_CHECK = 64
 
 
-def answer(content: Mapping[str, Any], status: int = 200) -> Response:
-    """A JSON object as a response."""
+def json_response(content: Mapping[str, Any], status: int = 200) -> Response:
+    """Return a response whose body is `content` serialized as JSON."""
     return Response(to_json(content).encode(), status, media_type="application/json")
 
 
@@ -57,167 +62,183 @@ def to_json(content: Any) -> str:
     return ENCODER.encode(content)
 
 
-AS_IT_COMES = {"X-Accel-Buffering": "no"}
-"""Has nginx pass each piece on at once. It would wait until its buffers are full."""
+NO_BUFFERING_HEADERS = {"X-Accel-Buffering": "no"}
+"""Makes nginx forward each chunk immediately instead of waiting for its buffers to fill."""
 
 
-class Stream(StreamingResponse):
-    """A response that is sent piece by piece. Its source is closed when the client has gone, and
-    not at some later time by the garbage collector.
+class StreamResponse(StreamingResponse):
+    """A streaming response that closes its source as soon as the client disconnects.
+
+    Starlette's `StreamingResponse` would leave the source to the garbage collector. `on_close` is
+    called when the response has finished, even if sending never started.
     """
 
     def __init__(
         self,
         source: AsyncGenerator[str, None] | AsyncGenerator[bytes, None],
         media_type: str,
-        end: Callable[[], None] = lambda: None,
+        on_close: Callable[[], None] = lambda: None,
     ) -> None:
-        """`end` is called when the response is over, also when it could not begin."""
-        super().__init__(source, headers=AS_IT_COMES, media_type=media_type)
+        super().__init__(source, headers=NO_BUFFERING_HEADERS, media_type=media_type)
         self.source = source
-        self.end = end
+        self.on_close = on_close
 
     async def __call__(self, _: Scope, receive: Receive, send: Send) -> None:
         try:
-            await while_connected(receive, lambda: self.stream_response(send))
+            await run_until_disconnect(receive, lambda: self.stream_response(send))
         finally:
-            self.end()
+            self.on_close()
 
     async def stream_response(self, send: Send) -> None:
-        """Send all pieces."""
+        """Send every chunk, then close the source."""
         async with aclosing(self.source):
             await super().stream_response(send)
 
 
-async def while_connected(receive: Receive, answer: Callable[[], Awaitable[None]]) -> None:
-    """Answer, and stop when the client has gone. An error is not put into a group."""
-    failed: list[Exception] = []
+async def run_until_disconnect(receive: Receive, respond: Callable[[], Awaitable[None]]) -> None:
+    """Run `respond`, and cancel it if the client disconnects.
+
+    An exception from `respond` propagates as is, without being wrapped in an `ExceptionGroup`.
+    """
+    errors: list[Exception] = []
     async with trio.open_nursery() as nursery:
 
-        async def watch() -> None:
+        async def cancel_on_disconnect() -> None:
             while (await receive())["type"] != "http.disconnect":
                 pass
             nursery.cancel_scope.cancel()
 
-        nursery.start_soon(watch)
+        nursery.start_soon(cancel_on_disconnect)
         try:
-            await answer()
-        except Exception as error:  # noqa: BLE001  # it is raised below
-            failed.append(error)
+            await respond()
+        except Exception as error:  # noqa: BLE001
+            # Re-raise outside the nursery, which would wrap the error in a group.
+            errors.append(error)
         nursery.cancel_scope.cancel()
-    if failed:
-        raise failed[0]
+    if errors:
+        raise errors[0]
 
 
-def long_answer(
+def collection_response(
     items: Iterator[Any], kind: type[list[Any] | dict[str, Any]], field: str = "value"
 ) -> Response:
-    """``{"value": …}`` with a list of the items, or an object of the pairs. Other tasks run after
-    each slice of them; what does not fit into the first is streamed.
+    """Return a ``{field: …}`` response that holds `items` as a JSON array or object.
+
+    If `kind` is `dict`, `items` must yield key-value pairs. A collection that takes more than one
+    time slice to serialize is streamed, so other tasks can run between slices.
     """
-    texts_left = slices(items, kind)
-    first, second = next(texts_left, ""), next(texts_left, None)
+    remaining = json_slices(items, kind)
+    first, second = next(remaining, ""), next(remaining, None)
     opening, closing = ("[", "]") if kind is list else ("{", "}")
     start, end = f'{{"{field}":{opening}{first}', f"{closing}}}"
     if second is None:
         return Response(start + end, media_type="application/json")
 
-    async def texts() -> AsyncGenerator[str, None]:
+    async def generate() -> AsyncGenerator[str, None]:
         yield f"{start},{second}"
-        for text in texts_left:
+        for text in remaining:
             yield f",{text}"
         yield end
 
-    return Stream(texts(), "application/json")
+    return StreamResponse(generate(), "application/json")
 
 
-def slices(items: Iterator[Any], kind: type[list[Any] | dict[str, Any]]) -> Iterator[str]:
-    """The items as JSON without brackets, in texts that take some milliseconds to make."""
-    while taken := list(islice(items, SLICE_ITEMS)):
-        until = time.monotonic() + SLICE_SECONDS
-        while time.monotonic() < until and (more := list(islice(items, SLICE_ITEMS))):
-            taken += more
-        yield to_json(kind(taken))[1:-1]
+def json_slices(items: Iterator[Any], kind: type[list[Any] | dict[str, Any]]) -> Iterator[str]:
+    """Serialize `items` in slices of about `SLICE_SECONDS` each, without the enclosing brackets."""
+    while batch := list(islice(items, ITEMS_PER_TIME_CHECK)):
+        deadline = time.monotonic() + SLICE_SECONDS
+        while time.monotonic() < deadline and (more := list(islice(items, ITEMS_PER_TIME_CHECK))):
+            batch += more
+        yield to_json(kind(batch))[1:-1]
 
 
-def gathered(texts: Iterator[str]) -> Iterator[str]:
-    """The same texts, joined as far as they take some milliseconds together."""
+def coalesce(fragments: Iterator[str]) -> Iterator[str]:
+    """Concatenate `fragments` into chunks that take about `SLICE_SECONDS` each to produce."""
     parts: list[str] = []
-    until = time.monotonic() + SLICE_SECONDS
-    for text in texts:
-        parts.append(text)
-        if time.monotonic() > until:
+    deadline = time.monotonic() + SLICE_SECONDS
+    for fragment in fragments:
+        parts.append(fragment)
+        if time.monotonic() > deadline:
             yield "".join(parts)
             parts.clear()
-            until = time.monotonic() + SLICE_SECONDS
+            deadline = time.monotonic() + SLICE_SECONDS
     yield "".join(parts)
 
 
-def shown(value: Any) -> Any:
-    """The value of any type as JSON. As `plain`, but it may have sets: they are lists there, in
-    canonical order.
+def jsonable(value: Any) -> Any:
+    """Convert a replicated value to JSON-compatible data.
+
+    Unlike `plain`, this accepts sets and converts them to lists in canonical order.
     """
     match value:
         case frozenset():
             return [plain(element) for element in sorted(value, key=element_to_key)]
         case Mapping():
-            return {plain_key(key): shown(item) for key, item in value.items()}
+            return {plain_key(key): jsonable(item) for key, item in value.items()}
         case _:
             return plain(value)
 
 
-WHOLE = "coterie.whole"
-"""The key in the scope of a request that says whether all of it has arrived."""
+BODY_COMPLETE_KEY = "coterie.whole"
+"""ASGI scope key. The value is true if the server has already buffered the entire request body."""
 
 
 GONE = "coterie.gone"
-"""The key in the scope of a request over HTTP/2 of what takes a function: it is called when the
-client has given up, or has gone."""
+"""ASGI scope key, present for HTTP/2 only. The value is a function that registers a callback to run
+when the client resets the stream or disconnects.
+"""
 
 
-async def whole_body(scope: Scope, receive: Receive, most: int = BODY_BYTES_MAX) -> bytes | Problem:
-    """`read_body` for any request: most are here, or have no body, and need no clock for it."""
-    if scope.get(WHOLE):
+async def whole_body(
+    scope: Scope, receive: Receive, max_bytes: int = BODY_BYTES_MAX
+) -> bytes | Problem:
+    """Return the request body like `read_body`, with fast paths for the common cases.
+
+    Most requests have no body or are already fully buffered, so they need no timeout.
+    """
+    if scope.get(BODY_COMPLETE_KEY):
         body: bytes = (await receive())["body"]
-        return body if len(body) <= most else too_large(most)
+        return body if len(body) <= max_bytes else too_large(max_bytes)
     if scope["http_version"].startswith("1") and not any(
         name in (b"content-length", b"transfer-encoding") and value != b"0"
         for name, value in scope["headers"]
     ):
         await receive()
         return b""
-    return await read_body(receive, most)
+    return await read_body(receive, max_bytes)
 
 
-async def read_body(receive: Receive, most: int = BODY_BYTES_MAX) -> bytes | Problem:
-    """The whole body of a request, or what is wrong with it. One of more than `most` bytes is read
-    to its end as well, and not kept: a client that still sends does not hear an answer.
+async def read_body(receive: Receive, max_bytes: int = BODY_BYTES_MAX) -> bytes | Problem:
+    """Return the complete request body, or a `Problem` if it is truncated, late or too large.
+
+    A body larger than `max_bytes` is still read to the end and then discarded, because a client
+    that is still sending would not see the error response.
     """
     chunks: list[bytes] = []
     size = 0
-    with trio.move_on_after(BODY_SECONDS):
+    with trio.move_on_after(BODY_TIMEOUT_SECONDS):
         more = True
         while more:
             message = await receive()
             if message["type"] == "http.disconnect":
-                return Problem(400, "the body ends early")
+                return Problem(400, "the request body is truncated")
             more = message.get("more_body", False)
             size += len(message.get("body", b""))
-            if size <= most:
+            if size <= max_bytes:
                 chunks.append(message.get("body", b""))
-        if size > most:
-            return too_large(most)
+        if size > max_bytes:
+            return too_large(max_bytes)
         return b"".join(chunks)
-    return Problem(408, f"the body did not come within {BODY_SECONDS:g} s")
+    return Problem(408, f"the request body did not arrive within {BODY_TIMEOUT_SECONDS:g} s")
 
 
-def too_large(most: int) -> Problem:
-    """What a client hears whose body has more than `most` bytes."""
-    return Problem(413, f"the body has more than {most} bytes")
+def too_large(max_bytes: int) -> Problem:
+    """Return the 413 problem for a body that exceeds `max_bytes`."""
+    return Problem(413, f"the request body must not be more than {max_bytes} bytes")
 
 
-def once(body: bytes, receive: Receive) -> Receive:
-    """Give a body that was read to a route, and then what comes after it."""
+def replay_body(body: bytes, receive: Receive) -> Receive:
+    """Return a `Receive` that yields the already consumed `body`, then delegates to `receive`."""
     messages: list[Message] = [{"type": "http.request", "body": body, "more_body": False}]
 
     async def next_message() -> Message:
@@ -227,117 +248,135 @@ def once(body: bytes, receive: Receive) -> Receive:
 
 
 async def read_json(request: Request) -> Any:
-    """The body of a request; a `Problem` when it is not JSON. What is JSON is taken under any name:
-    curl calls it a form.
+    """Parse the request body as JSON, or raise a `Problem`.
+
+    Valid JSON is accepted regardless of its ``Content-Type``, because curl labels bodies as form
+    data by default. The headers only decide whether an invalid body gets a 400 or a 415.
     """
     body = await request.body()
     try:
         return parse_json(body)
     except Problem:
-        coding = request.headers.get("content-encoding", "identity")
-        kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-        if coding != "identity":
-            raise Problem(415, f"the body is {coding}: send it as it is", TAKEN) from None
-        if kind not in UNNAMED and not kind.endswith("json"):
-            raise Problem(415, f"the body is {kind}, and has to be JSON", TAKEN) from None
+        encoding = request.headers.get("content-encoding", "identity")
+        media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+        if encoding != "identity":
+            detail = f"unsupported Content-Encoding {encoding}: the body must not be encoded"
+            raise Problem(415, detail, ACCEPT_HEADERS) from None
+        if media_type not in GENERIC_MEDIA_TYPES and not media_type.endswith("json"):
+            raise Problem(415, f"the body must be JSON, got {media_type}", ACCEPT_HEADERS) from None
         raise
 
 
 def parse_json(text: bytes) -> Any:
-    """JSON as the standard has it, without Python's NaN and Infinity."""
+    """Parse strict JSON, without Python's NaN and Infinity extensions, or raise a 400 `Problem`."""
     if not text.strip():
-        raise Problem(400, "the body is empty, and has to be JSON")
+        raise Problem(400, "the body is empty, but must be JSON")
     try:
         return DECODER.decode(text.decode(json.detect_encoding(text), "surrogatepass"))
     except RecursionError:
         raise Problem(400, "the body is nested too deeply") from None
     except ValueError as error:
-        is_bare = isinstance(error, json.JSONDecodeError) and error.pos == 0
-        quotes = " (a text needs quotes)" if is_bare else ""
-        raise Problem(400, f"the body is not JSON{quotes}: {error}") from None
+        is_unquoted = isinstance(error, json.JSONDecodeError) and error.pos == 0
+        hint = " (a string must be quoted)" if is_unquoted else ""
+        raise Problem(400, f"the body is not JSON{hint}: {error}") from None
 
 
-KINDS: Mapping[str, tuple[Any, ...]] = {
-    "string": ("a text", str),
-    "integer": ("a whole number", int),
+JSON_TYPES: Mapping[str, tuple[Any, ...]] = {
+    "string": ("a string", str),
+    "integer": ("an integer", int),
     "number": ("a number", int, float),
     "boolean": ("true or false", bool),
     "array": ("a list", list),
     "object": ("an object", dict),
     "null": ("null", NoneType),
 }
-"""What clients call the types of JSON Schema, and which those are in Python."""
+"""Maps each JSON Schema type to its wording in error messages, followed by its Python types."""
 
 
-async def read_described(request: Request) -> Any:
-    """The body, which has to have the fields and types that its route is `described` with."""
-    return checked(await read_json(request), request.scope["route"].endpoint.details.body)
+async def read_validated(request: Request) -> Any:
+    """Parse the JSON body and validate it against the schema that the route is `described` with."""
+    return validate(await read_json(request), request.scope["route"].endpoint.details.body)
 
 
-def checked(value: Any, schema: Schema, what: str = "the body") -> Any:
-    """A value as a schema has it; a `Problem` for one with other types or fields."""
-    known, types = schema.get("properties"), schema.get("type", [])
-    if known is not None:
-        if not isinstance(value, dict) or not {*schema["required"]} <= value.keys() <= known.keys():
-            raise Problem(400, f"{what} has to be an object with {', '.join(known)}")
-        return {name: checked(each, known[name], repr(name)) for name, each in value.items()}
-    kinds = [KINDS[name] for name in ([types] if isinstance(types, str) else types)]
+def validate(value: Any, schema: Schema, label: str = "the body") -> Any:
+    """Check the types and fields of `value` against `schema`, and return the normalized value.
+
+    Raises a 400 `Problem` on a mismatch. `label` names the value in the error message.
+    """
+    properties, types = schema.get("properties"), schema.get("type", [])
+    if properties is not None:
+        if (
+            not isinstance(value, dict)
+            or not {*schema["required"]} <= value.keys() <= properties.keys()
+        ):
+            raise Problem(400, f"{label} must be an object with the fields {', '.join(properties)}")
+        return {name: validate(each, properties[name], repr(name)) for name, each in value.items()}
+    kinds = [JSON_TYPES[name] for name in ([types] if isinstance(types, str) else types)]
     if "integer" in types and type(value) is float and value.is_integer():
-        value = int(value)  # JSON has one type of numbers: also 1.0 is whole
-    if kinds and all(type(value) not in kind for kind in kinds):  # exactly: true is an int too
-        raise Problem(400, f"{what} has to be {' or '.join(name for name, *_ in kinds)}")
+        # JSON has a single number type, so 1.0 is a valid integer.
+        value = int(value)
+    # Compare exact types, because `bool` is a subclass of `int`.
+    if kinds and all(type(value) not in kind for kind in kinds):
+        raise Problem(400, f"{label} must be {' or '.join(name for name, *_ in kinds)}")
     if "const" in schema and value is not schema["const"]:
-        raise Problem(400, f"{what} has to be {to_json(schema['const'])}")
+        raise Problem(400, f"{label} must be {to_json(schema['const'])}")
     for each in value if "items" in schema else ():
-        checked(each, schema["items"], f"each of {what}")
+        validate(each, schema["items"], f"each item of {label}")
     return value
 
 
-def duration(request: Request, name: str, usual: U) -> float | U:
-    """A length of time in the query, like ``?timeout=2s``, in seconds; or what is usual."""
+def query_duration(request: Request, name: str, default: U) -> float | U:
+    """Return a duration parameter such as ``?timeout=2s`` in seconds, or `default` if absent."""
     text = request.query_params.get(name)
     try:
-        return usual if text is None else seconds(text)
+        return default if text is None else seconds(text)
     except ValueError as error:
         raise Problem(400, f"{name}: {error}") from None
 
 
-def flag(request: Request, name: str) -> bool:
-    """A yes or no in the query, like ``?undelete=true``; no unless given."""
+def query_flag(request: Request, name: str) -> bool:
+    """Return a boolean parameter such as ``?undelete=true``, which defaults to false."""
     text = request.query_params.get(name, "false")
     if text.lower() not in ("true", "false"):
-        raise Problem(400, f"{name}: {text!r} is neither true nor false")
+        raise Problem(400, f"{name} must be true or false, got {text!r}")
     return text.lower() == "true"
 
 
-def number(text: str, wrong: str, *, least: int = 0, digits: int = 9) -> int:
-    """A whole number in a query; `wrong` tells that the text is none, or too small or large."""
-    if text.isascii() and text.isdecimal() and len(text) <= digits and int(text) >= least:
+def parse_int(text: str, error_message: str, *, minimum: int = 0, max_digits: int = 9) -> int:
+    """Parse a non-negative decimal integer.
+
+    Raises a 400 `Problem` with `error_message` if `text` is malformed, is below `minimum`, or has
+    more than `max_digits` digits.
+    """
+    if text.isascii() and text.isdecimal() and len(text) <= max_digits and int(text) >= minimum:
         return int(text)
-    raise Problem(400, wrong)
+    raise Problem(400, error_message)
 
 
 def acks(text: str) -> int | Literal["majority", "all"]:
-    """How many members have to hold a write, to be checked before anything is written."""
+    """Parse the number of members that must acknowledge a write.
+
+    Call this before writing, so that an invalid value leaves the data unchanged.
+    """
     match text.lower():
         case "majority" | "all" as word:
             return word
         case _:
-            wrong = f"acks: {text!r} is neither a positive number, majority nor all"
-            return number(text, wrong, least=1)
+            error_message = f"acks must be a positive integer, 'majority' or 'all', got {text!r}"
+            return parse_int(text, error_message, minimum=1)
 
 
-def _finite(text: str) -> float:
-    number = float(text)
-    if math.isinf(number):
-        raise ValueError(f"{text} is too large for a number")
-    return number
+def _parse_finite(text: str) -> float:
+    value = float(text)
+    if math.isinf(value):
+        raise ValueError(f"the number {text} is out of range")
+    return value
 
 
-def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is no JSON number")
+def _reject_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a valid JSON number")
 
 
-# Made once: `json.loads` and `json.dumps` would make one for each call.
-DECODER = json.JSONDecoder(parse_constant=_refuse_constant, parse_float=_finite)
+# These are shared because `json.loads` and `json.dumps` would build a new one for every call.
+DECODER = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_finite)
 ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))

@@ -1,20 +1,19 @@
-"""Writes that clients may repeat, or make on a condition.
+"""Idempotent retries and conditional requests.
 
-A request with an ``Idempotency-Key`` is carried out once, however often it comes.
+A client retries a write when it gets no response, or a status such as 503. If the request has an
+``Idempotency-Key`` header (IETF draft `draft-ietf-httpapi-idempotency-key-header`), the agent
+executes the write only once and replays the original response for each retry.
 
-A client repeats a request when it got no answer, or a status like 503. It gets the same answer
-again, and the change is not made again. The header is that of the IETF draft
-`draft-ietf-httpapi-idempotency-key-header`.
+With a data directory, the idempotency record is saved in the same transaction as the change, so a
+crash keeps both or neither. The record is also replicated in the same batch as the change. A client
+that retries at a different agent therefore gets the original response, provided the change has
+reached that agent.
 
-With a data directory, the record of a request is saved in the same transaction as its change. So
-after a crash both are there, or neither. And the record is replicated in one batch with the change:
-a client that repeats the request at another agent gets the same answer, if the change is there.
-
-Conditional requests (RFC 9110, section 13): a value has an ETag, which is a hash of its answer. A
-client that sends it back in ``If-Match`` changes the value only if this agent still has what the
-client has read, and ``If-None-Match: *`` makes a value or an entry only where there is none. The
-check and the change are one step here. Other agents may write at the same time: the type decides
-what comes of that, as for any concurrent writes.
+Conditional requests follow RFC 9110, section 13. The ETag of a value is a hash of its response
+body. With ``If-Match``, a write succeeds only if this agent still has the value that the client
+read. With ``If-None-Match: *``, a write succeeds only if the value or entry does not exist. The
+check and the write are atomic on this agent only. Other agents can write concurrently, and the CRDT
+resolves the conflict as usual.
 """
 
 from __future__ import annotations
@@ -34,183 +33,201 @@ from starlette.responses import Response, StreamingResponse
 from coterie.agent.http.requests.problems import Problem
 from coterie.crdt import LWWMap
 from coterie.crdt.store import INTERNAL
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.node import Node
 
-REQUESTS_MAX = 100_000
-"""The most requests that are remembered."""
+MAX_RECORDS = 100_000
+"""Maximum number of idempotency records, both locally and in the replicated map."""
 
-REMEMBERED_SECONDS = 86400.0
-"""Seconds for which a request is remembered."""
+RECORD_TTL_SECONDS = 86400.0
 
-SHARED = INTERNAL + "requests"
-"""The name of the map in which agents tell each other of requests."""
+SHARED_MAP_NAME = INTERNAL + "requests"
+"""Name of the internal map that replicates idempotency records between agents."""
 
-SHARED_SECONDS = 3600.0
-"""Seconds for which others know of a request: longer than a client goes on trying."""
+SHARED_RECORD_TTL_SECONDS = 3600.0
+"""Lifetime of a replicated record, chosen to outlast a client's retries."""
 
-CONTENT_BYTES_MAX = 256
-"""The longest answer that is kept. Longer ones repeat what the request has, or a whole set."""
+MAX_CONTENT_BYTES = 256
+"""Maximum size of a cached response. Larger responses only echo the request or list an entire set,
+so they can be rebuilt.
+"""
 
-BATCHED_BYTES_MAX = 500_000
-"""The longest body of a request that other agents know of: half of a batch."""
+MAX_BATCHED_BODY_BYTES = 500_000
+"""Maximum body size of a request whose record is replicated. This is half the size of a batch."""
 
-WAITS = (b"acks", b"timeout")
-"""The parameters that say what the client waits for: a repetition may have others."""
+IGNORED_PARAMETERS = (b"acks", b"timeout")
+"""Query parameters that only control how long the client waits, so a retry may change them."""
 
 HASH_BYTES = 16
 
-RECORDS = b"r"
-"""The first byte of our records among those of the node."""
+RECORD_KEY_PREFIX = b"r"
+"""Distinguishes idempotency records from the node's other persistent records."""
 
 Content = Mapping[str, Any] | None
-"""An answer; None for one that is made anew."""
+"""The body of a response, or None if the handler must rebuild it."""
 
-Note = Callable[[Content], None]
-"""Tells the other agents of the answer."""
+RecordPublisher = Callable[[Content], None]
+"""Replicates the record of a request, given its response."""
 
 
 class Record(NamedTuple):
-    at: int
-    """When, in seconds since 1970."""
-    request: bytes
-    """A hash of its method, path and body."""
-    content: bytes
-    """Its answer, or nothing for one that is made anew."""
+    """The cached result of one request."""
 
-    def packed(self) -> bytes:
-        return self.at.to_bytes(8, "big") + self.request + self.content
+    created_at: int
+    """Unix time in seconds."""
+    fingerprint: bytes
+    """Hash of the request's method, path, query and body."""
+    content: bytes
+    """The response as JSON. Empty if the handler must rebuild it."""
+
+    def pack(self) -> bytes:
+        return self.created_at.to_bytes(8, "big") + self.fingerprint + self.content
 
     @classmethod
     def parse(cls, data: bytes) -> Record:
-        """The record that `packed` gave."""
+        """Decode the output of `pack`."""
         end = 8 + HASH_BYTES
         return cls(int.from_bytes(data[:8], "big"), data[8:end], data[end:])
 
 
-class CarriedOut:
-    """The requests with a key that this agent has carried out, the oldest first."""
+class IdempotencyCache:
+    """Records of the executed requests that had an ``Idempotency-Key``, oldest first."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         recovered = (
-            (key.removeprefix(RECORDS), Record.parse(data))
-            for key, data in inner.records(node).items()
-            if key.startswith(RECORDS)
+            (key.removeprefix(RECORD_KEY_PREFIX), Record.parse(data))
+            for key, data in internal_api.records(node).items()
+            if key.startswith(RECORD_KEY_PREFIX)
         )
-        self._records = OrderedDict(sorted(recovered, key=lambda item: item[1].at))
-        self._under_way: set[bytes] = set()
+        self._records = OrderedDict(sorted(recovered, key=lambda item: item[1].created_at))
+        self._in_progress: set[bytes] = set()
 
-    async def once(self, request: Request, act: Callable[[], Awaitable[Content]]) -> Content:
-        """Carry out a request and return its answer; only the answer when that was done before.
+    async def execute_once(
+        self, request: Request, execute: Callable[[], Awaitable[Content]]
+    ) -> Content:
+        """Run `execute` and return its result, or return the cached result if `request` is a retry.
 
-        What `act` changes in the replicated data it has to change in its last step, without waiting
-        after it: the record is saved together with that.
+        `execute` must not yield to other tasks after changing replicated data, so that the record
+        is saved in the same transaction as the change.
+
+        Raises:
+            Problem: The key is empty (400), belongs to a request that is still in progress (409),
+                or was used for a different request (422).
         """
         header = request.headers.get("idempotency-key")
         if header is None:
-            return await act()
+            return await execute()
         if not header:
-            raise Problem(400, "Idempotency-Key: it is empty, as if a variable was not set")
-        key, this = await _hashes(request, header)
-        if key in self._under_way:
-            raise Problem(409, "the first request with this Idempotency-Key is still carried out")
-        self._forget_old()
-        record = self._records.get(key) or self._known_to_others(key)
+            raise Problem(400, "Idempotency-Key must not be empty; check for an unset variable")
+        key, fingerprint = await _hashes(request, header)
+        if key in self._in_progress:
+            raise Problem(409, "a request with this Idempotency-Key is still in progress")
+        self._evict()
+        record = self._records.get(key) or self._shared_record(key)
         if record is None:
-            self._under_way.add(key)
+            self._in_progress.add(key)
             try:
-                content = await act()
+                content = await execute()
             finally:
-                self._under_way.discard(key)
-            self._remember(key, this, content)
+                self._in_progress.discard(key)
+            self._store(key, fingerprint, content)
             return content
-        if record.request != this:
-            raise Problem(422, "another request had this Idempotency-Key")
+        if record.fingerprint != fingerprint:
+            raise Problem(422, "this Idempotency-Key was already used for a different request")
         return json.loads(record.content) if record.content else None
 
-    async def note(self, request: Request) -> Note | None:
-        """A function that tells the other agents of a request that is carried out, to be called in
-        one batch with its change; None if the request has no key, or is too large for a batch.
+    async def publisher(self, request: Request) -> RecordPublisher | None:
+        """Return a function that replicates the record of `request` to other agents.
+
+        The caller must invoke the function in the same batch as the change. Returns None if the
+        request has no ``Idempotency-Key`` or is too large for a batch.
         """
         header = request.headers.get("idempotency-key")
-        if header is None or len(await request.body()) > BATCHED_BYTES_MAX:
+        if header is None or len(await request.body()) > MAX_BATCHED_BODY_BYTES:
             return None
-        return partial(self._tell, *await _hashes(request, header))
+        return partial(self._publish, *await _hashes(request, header))
 
-    def _known_to_others(self, key: bytes) -> Record | None:
-        shared = inner.peer(self._node).store.open(SHARED, LWWMap).get(key)
+    def _shared_record(self, key: bytes) -> Record | None:
+        shared = internal_api.peer(self._node).store.open(SHARED_MAP_NAME, LWWMap).get(key)
         return Record.parse(shared) if isinstance(shared, bytes) else None
 
-    def _tell(self, key: bytes, request: bytes, content: Content) -> None:
-        shared = inner.peer(self._node).store.open(SHARED, LWWMap)
-        if len(shared) < REQUESTS_MAX:
-            shared.put(key, _record(request, content).packed(), ttl=SHARED_SECONDS)
+    def _publish(self, key: bytes, fingerprint: bytes, content: Content) -> None:
+        shared = internal_api.peer(self._node).store.open(SHARED_MAP_NAME, LWWMap)
+        if len(shared) < MAX_RECORDS:
+            shared.put(key, _new_record(fingerprint, content).pack(), ttl=SHARED_RECORD_TTL_SECONDS)
 
-    def _remember(self, key: bytes, request: bytes, content: Content) -> None:
-        self._records[key] = record = _record(request, content)
-        inner.save(self._node, RECORDS + key, record.packed())
+    def _store(self, key: bytes, fingerprint: bytes, content: Content) -> None:
+        self._records[key] = record = _new_record(fingerprint, content)
+        internal_api.save(self._node, RECORD_KEY_PREFIX + key, record.pack())
 
-    def _forget_old(self) -> None:
-        """Forget the requests that are too many or too old."""
+    def _evict(self) -> None:
+        """Drop expired records, and the oldest records beyond `MAX_RECORDS`."""
         now = time.time()
         while self._records:
             key, record = next(iter(self._records.items()))
-            if len(self._records) <= REQUESTS_MAX and now - record.at < REMEMBERED_SECONDS:
+            if len(self._records) <= MAX_RECORDS and now - record.created_at < RECORD_TTL_SECONDS:
                 return
             del self._records[key]
-            inner.save(self._node, RECORDS + key, None)
+            internal_api.save(self._node, RECORD_KEY_PREFIX + key, None)
 
 
 async def _hashes(request: Request, header: str) -> tuple[bytes, bytes]:
-    """The hashes of a request's key, and of the request itself."""
+    """Return the hash of the idempotency key and the fingerprint of the request."""
     path = request.scope["path"].encode("utf-8", "surrogateescape")
     query = request.scope.get("query_string", b"").decode("latin-1")
     pairs = parse_qsl(query, keep_blank_values=True, errors="surrogateescape")
-    given = [tuple(text.encode("utf-8", "surrogateescape") for text in pair) for pair in pairs]
-    meant = repr([pair for pair in sorted(given) if pair[0] not in WAITS]).encode()
-    this = _hash(request.method.encode(), path, meant, await request.body())
-    return _hash(header.encode()), this
+    encoded = [tuple(text.encode("utf-8", "surrogateescape") for text in pair) for pair in pairs]
+    canonical_query = repr(
+        [pair for pair in sorted(encoded) if pair[0] not in IGNORED_PARAMETERS]
+    ).encode()
+    fingerprint = _hash(request.method.encode(), path, canonical_query, await request.body())
+    return _hash(header.encode()), fingerprint
 
 
-def _record(request: bytes, content: Content) -> Record:
+def _new_record(fingerprint: bytes, content: Content) -> Record:
     text = json.dumps(content).encode() if content is not None else b""
-    return Record(int(time.time()), request, text if len(text) <= CONTENT_BYTES_MAX else b"")
+    return Record(int(time.time()), fingerprint, text if len(text) <= MAX_CONTENT_BYTES else b"")
 
 
 def _hash(*parts: bytes) -> bytes:
-    """A hash of these parts, each with its length."""
-    whole = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
-    return blake2b(whole, digest_size=HASH_BYTES).digest()
+    """Hash `parts`, each prefixed with its length so that the boundaries are unambiguous."""
+    framed = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
+    return blake2b(framed, digest_size=HASH_BYTES).digest()
 
 
 def etag(body: bytes) -> str:
     return f'"{blake2b(body, digest_size=8).hexdigest()}"'
 
 
-def tagged(request: Request, response: Response) -> Response:
-    """An answer with its ETag; 304 if the client has it already. A long answer that comes in pieces
-    has none.
+def with_etag(request: Request, response: Response) -> Response:
+    """Add an ETag to `response`, or return a 304 if the ETag matches ``If-None-Match``.
+
+    A streamed response gets no ETag.
     """
     if isinstance(response, StreamingResponse):
         return response
     tag = etag(bytes(response.body))
-    known = request.headers.get("if-none-match")
-    if known is not None and _has(known.replace("W/", ""), tag):
+    if_none_match = request.headers.get("if-none-match")
+    if if_none_match is not None and _matches(if_none_match.replace("W/", ""), tag):
         return Response(status_code=304, headers={"ETag": tag})
     response.raw_headers.append((b"etag", tag.encode()))
     return response
 
 
-def check(
-    request: Request, read: Callable[[], Response], is_there: Callable[[], bool] = lambda: True
+def check_preconditions(
+    request: Request, read: Callable[[], Response], exists: Callable[[], bool] = lambda: True
 ) -> None:
-    """Refuse a change with 412 if its conditions do not hold for what `read` gives now.
+    """Evaluate ``If-Match`` and ``If-None-Match``, and raise a 412 `Problem` if either fails.
 
-    A name that was never used reads as empty, and has an ETag. `is_there` tells whether it is used.
+    Args:
+        request: The write request.
+        read: Returns the current representation, or raises a 404 `Problem`.
+        exists: Returns whether the name is in use. `read` cannot determine this, because an unused
+            name reads as an empty value and has an ETag.
     """
-    wanted, unwanted = (request.headers.get(name) for name in ("if-match", "if-none-match"))
-    if wanted is None and unwanted is None:
+    if_match, if_none_match = (request.headers.get(name) for name in ("if-match", "if-none-match"))
+    if if_match is None and if_none_match is None:
         return
     tag = None
     try:
@@ -220,15 +237,16 @@ def check(
             raise
         found = False
     else:
-        found = is_there()
-        if not isinstance(response, StreamingResponse):  # a long answer has no ETag
+        found = exists()
+        # A streamed response has no ETag.
+        if not isinstance(response, StreamingResponse):
             tag = etag(bytes(response.body))
-    if wanted is not None and not _has(wanted, tag, found=found):
-        raise Problem(412, "If-Match: the agent has another value, or none")
-    if unwanted is not None and _has(unwanted.replace("W/", ""), tag, found=found):
-        raise Problem(412, "If-None-Match: the agent has this value")
+    if if_match is not None and not _matches(if_match, tag, found=found):
+        raise Problem(412, "If-Match failed: the value has changed or does not exist")
+    if if_none_match is not None and _matches(if_none_match.replace("W/", ""), tag, found=found):
+        raise Problem(412, "If-None-Match failed: a matching value already exists")
 
 
-def _has(header: str, tag: str | None, *, found: bool = True) -> bool:
-    """Whether a list of tags has this one; ``*`` stands for that of anything that was `found`."""
+def _matches(header: str, tag: str | None, *, found: bool = True) -> bool:
+    """Return whether the ETag list in `header` contains `tag`. ``*`` matches if `found` is true."""
     return found if header.strip() == "*" else tag in [each.strip() for each in header.split(",")]

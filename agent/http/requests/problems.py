@@ -1,4 +1,4 @@
-"""Errors over HTTP: every one is an ``application/problem+json`` (RFC 9457)."""
+"""Error responses, which always use ``application/problem+json`` (RFC 9457)."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from coterie.node.errors import NodeClosed
 MEDIA_TYPE = "application/problem+json"
 
 TITLES = {413: "Content Too Large", 422: "Unprocessable Content"}
-"""The names in RFC 9110 of statuses that Python 3.11 calls otherwise."""
+"""Reason phrases from RFC 9110 for which Python 3.11 still uses the older names."""
 
 
 class Problem(Exception):  # noqa: N818  (the term of RFC 9457)
-    """A request that cannot be answered as asked; ``extra`` are further members of the object."""
+    """An error that is sent as a problem details response. `extra` holds its extension members."""
 
     def __init__(
         self, status: int, detail: str, headers: Mapping[str, str] | None = None, **extra: Any
@@ -42,14 +42,20 @@ class Problem(Exception):  # noqa: N818  (the term of RFC 9457)
 
 
 @contextmanager
-def refusals(absent: str = "") -> Iterator[None]:
-    """Turn errors of the data types into problems; they raise before any state changes."""
+def translate_errors(not_found: str = "") -> Iterator[None]:
+    """Convert exceptions from CRDT operations to a `Problem`.
+
+    CRDT operations raise before they change any state. A `KeyError` becomes a 404 with the detail
+    `not_found`.
+    """
     try:
         yield
     except NodeClosed:
-        raise  # also an error of a value: a client may try another agent
+        # `ValueClosed` is also a `CrdtError`, but it must become a 503 so that the client can retry
+        # at a different agent.
+        raise
     except KeyError:
-        raise Problem(404, absent) from None
+        raise Problem(404, not_found) from None
     except StoreFull as error:
         raise Problem(507, str(error)) from None
     except (TypeError, ValueError, CrdtError) as error:

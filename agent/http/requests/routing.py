@@ -1,7 +1,7 @@
-"""Routes: what each needs of a token, which one a request is for, and the answer to what it raises.
+"""Request routing, per-route authorization, and conversion of exceptions to error responses.
 
-Starlette tries all routes one after the other, which takes longer than most answers. Here only
-those are tried that begin like the path.
+Starlette's router tries every route in order, which takes longer than most handlers do. This router
+indexes routes by their leading path segments and tries only the routes that can match.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coterie.agent.access import tokens
 from coterie.agent.access.tokens import Token, TokenFile
-from coterie.agent.http.requests.bodies import once, parse_json
+from coterie.agent.http.requests.bodies import parse_json, replay_body
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.http.requests.schemas import WAITS, Details, F
+from coterie.agent.http.requests.schemas import ACK_PARAMETERS, F, RouteDetails
 from coterie.crdt import CrdtError
 from coterie.node.errors import DiskError, NodeBusy, NodeClosed
 from coterie.node.log_events import log_event
@@ -34,53 +34,58 @@ from coterie.node.node import Node
 log = logging.getLogger("coterie.http")
 
 
-class Path(NamedTuple):
-    """A path, and the route for each of its methods."""
+class PathRoutes(NamedTuple):
+    """A path pattern and its routes, keyed by HTTP method."""
 
     pattern: re.Pattern[str]
     routes: dict[str, Route]
 
 
 class Routing:
-    """The application that these routes make."""
+    """An ASGI application that dispatches each request to the matching route."""
 
     def __init__(self, routes: Iterable[Route]) -> None:
-        self._paths: dict[str, dict[str, Path]] = defaultdict(dict)
+        self._paths: dict[str, dict[str, PathRoutes]] = defaultdict(dict)
         for route in routes:
             fixed, parameter, _ = route.path.partition("{")
-            paths = self._paths[_beginning(fixed if parameter else fixed + "/")]
-            path = paths.setdefault(route.path, Path(route.path_regex, {}))
+            paths = self._paths[_path_prefix(fixed if parameter else fixed + "/")]
+            path = paths.setdefault(route.path, PathRoutes(route.path_regex, {}))
             path.routes.update(dict.fromkeys(route.methods or (), route))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":  # no route is for WebSockets
+        # No route supports WebSockets.
+        if scope["type"] != "http":
             await send({"type": "websocket.close", "code": 1000, "reason": ""})
             return
-        has_begun = False
+        response_started = False
 
-        async def send_on(message: Message) -> None:
-            nonlocal has_begun
-            has_begun = True
+        async def tracking_send(message: Message) -> None:
+            nonlocal response_started
+            response_started = True
             await send(message)
 
         try:
-            await self._found(scope)(scope, receive, send_on)
+            await self._resolve(scope)(scope, receive, tracking_send)
         except Exception as error:
-            if has_begun:
+            if response_started:
                 raise
-            await _refusal(error)(scope, receive, send)
+            await _error_response(error)(scope, receive, send)
 
-    def _found(self, scope: Scope) -> ASGIApp:
-        """What answers a request; `Problem` when no route has its path, or none its method."""
+    def _resolve(self, scope: Scope) -> ASGIApp:
+        """Return the ASGI application that handles the request.
+
+        Raises a 404 `Problem` if no route matches the path, or a 405 if none accepts the method.
+        """
         method, path = scope["method"], scope["path"]
         allowed: set[str] = set()
         for pattern, routes in self._candidates(path):
-            if found := pattern.match(path):
-                # Also with a wrong method: they are counted by it.
+            if match := pattern.match(path):
+                # Record the route even if the method is wrong, because metrics label requests by
+                # route.
                 route = scope["route"] = routes.get(method) or next(iter(routes.values()))
                 scope["path_params"] = {
                     name: route.param_convertors[name].convert(text)
-                    for name, text in found.groupdict().items()
+                    for name, text in match.groupdict().items()
                 }
                 if method in routes:
                     if scope["query_string"]:
@@ -88,33 +93,35 @@ class Routing:
                     return route.handle
                 allowed |= routes.keys()
         if method == "OPTIONS" and (allowed or path == "*"):
-            return Response(status_code=204, headers={"Allow": _listed(allowed)})
+            return Response(status_code=204, headers={"Allow": _allow_header(allowed)})
         if allowed:
-            methods = _listed(allowed)
-            raise Problem(405, f"{method} {path}: this is for {methods}", {"Allow": methods})
-        raise Problem(404, f"{method} {path}: there is no such path")
+            methods = _allow_header(allowed)
+            raise Problem(
+                405, f"{method} {path}: method not allowed, use {methods}", {"Allow": methods}
+            )
+        raise Problem(404, f"{method} {path}: no such path")
 
-    def _candidates(self, path: str) -> Iterable[Path]:
-        """The paths that begin like this one, those with more in common first."""
-        beginning = _beginning(path + "/")
+    def _candidates(self, path: str) -> Iterable[PathRoutes]:
+        """Yield the patterns that share a prefix with `path`, longest prefix first."""
+        prefix = _path_prefix(path + "/")
         while True:
-            yield from self._paths.get(beginning, {}).values()
-            if not beginning:
+            yield from self._paths.get(prefix, {}).values()
+            if not prefix:
                 return
-            beginning = beginning.rpartition("/")[0]
+            prefix = prefix.rpartition("/")[0]
 
 
-def _listed(methods: set[str]) -> str:
+def _allow_header(methods: set[str]) -> str:
     return ", ".join(sorted(methods))
 
 
-def _beginning(path: str) -> str:
-    """The first two segments of a path that are followed by a slash, without that."""
+def _path_prefix(path: str) -> str:
+    """Return up to two leading segments of `path`, counting only those followed by a slash."""
     return "/".join(path.split("/")[:-1][:3])
 
 
-def _refusal(error: Exception) -> Response:
-    """The answer to a request whose route raised this."""
+def _error_response(error: Exception) -> Response:
+    """Return the response for an exception raised by a handler."""
     match error:
         case Problem():
             return error.response()
@@ -124,114 +131,129 @@ def _refusal(error: Exception) -> Response:
             return Problem(503, "the node is leaving").response()
         case _:
             log.error(
-                "an error in the agent", exc_info=error, extra=log_event("http.request_failed")
+                "unexpected error in an HTTP handler",
+                exc_info=error,
+                extra=log_event("http.request_failed"),
             )
-            return Problem(500, f"{type(error).__name__} in the agent, see its log").response()
+            return Problem(
+                500, f"unexpected {type(error).__name__}; see the agent's log"
+            ).response()
 
 
-INSTEAD = ("name", "key", "element")
-"""What a query may have in place of a part of the path."""
+PATH_SUBSTITUTES = ("name", "key", "element")
+"""Query parameters that can replace a path segment."""
 
-ALIKE = 0.66
-"""How much two names have in common of which one is taken for the other: `tll` and `ttl`."""
+TYPO_SIMILARITY_CUTOFF = 0.66
+"""Minimum `difflib` similarity for a name to count as a typo, such as `tll` for `ttl`."""
 
 
 def check_parameters(route: Route, query: bytes) -> None:
-    """A `Problem` for a parameter that is nearly one of those that the route knows.
+    """Raise a 400 `Problem` if a query parameter looks like a misspelling of a known parameter.
 
-    With ``?ackz=3``, a client would take its write for held by three members, and with ``?tll=30s``
-    an entry would never end. Other unknown parameters are ignored, as before: some clients add one
-    of their own to each request.
+    Ignoring a typo is dangerous: with ``?ackz=3`` the client would believe that three members have
+    its write, and with ``?tll=30s`` an entry would never expire. Other unknown parameters are
+    ignored, because some clients add their own to every request.
     """
-    details: Details | None = getattr(route.endpoint, "details", None)
+    details: RouteDetails | None = getattr(route.endpoint, "details", None)
     if details is None:
         return
-    known = [*details.query, *(WAITS if details.writes else ())]
+    known = [*details.query, *(ACK_PARAMETERS if details.writes else ())]
     for name in QueryParams(query):
-        if name in known or name in INSTEAD:
+        if name in known or name in PATH_SUBSTITUTES:
             continue
-        from difflib import get_close_matches  # half a megabyte, for this mistake alone
+        # Import lazily: difflib takes half a megabyte and is needed only for unknown parameters.
+        from difflib import get_close_matches
 
-        if near := get_close_matches(name, known, 1, ALIKE):
-            raise Problem(400, f"{name}: there is no such parameter; did you mean {near[0]}?")
+        if similar := get_close_matches(name, known, 1, TYPO_SIMILARITY_CUTOFF):
+            raise Problem(400, f"unknown parameter {name!r}; did you mean {similar[0]}?")
 
 
 Endpoint = Callable[[Request], Awaitable[Response]]
 
-TOKEN = "coterie.token"  # noqa: S105  # a key, not a secret
-"""Where the scope of a request has the `Token` of its client, if the agent asks for tokens."""
+TOKEN = "coterie.token"  # noqa: S105
+"""ASGI scope key for the client's `Token`. Present only if the agent requires tokens."""
 
 
 USER = "coterie.user"
-"""Where the state of a connection has the number of the Unix user at its other end."""
+"""Key in the ASGI connection state for the user ID of the peer of a Unix socket."""
 
 
 class Need(NamedTuple):
-    """What a route needs, where an agent asks for tokens.
+    """The authorization that a route requires when the agent uses tokens.
 
-    Reads need the scope `read`, changes of data `write`, and what changes the cluster or the agent,
-    or takes all data away, `admin`. A token with a prefix reaches a route by the name in its
-    request, and none that tells of other names.
+    Reads require the scope `read`, and writes of data require `write`. Operations that change the
+    cluster or the agent, or that export all data, require `admin`. A token that is restricted to a
+    prefix is checked against the name in the request, and cannot use routes that reveal other
+    names.
     """
 
     scope: tokens.Scope
     name: str = ""
-    """The part of the request that a prefix is for: a parameter of the path; of the query, with a
-    `?`, or the first one that is there, as in `?name|prefix`; a field of the body, with a `.`; `*`
-    if it tells nothing. Empty: no prefix will do."""
+    """Where to find the name that must match the token's prefix:
+
+    * `name`: a path parameter.
+    * `?name`: a query parameter. `?name|prefix` uses the first parameter that is present.
+    * `.name`: a field of the JSON body.
+    * `*`: the route reveals no names, so every prefix is allowed.
+    * Empty: tokens with a prefix are rejected.
+    """
 
 
-def denied(status: int, detail: str, challenge: str = "") -> Problem:
-    """The refusal of a request without a token that allows it, as RFC 6750 has it."""
+def auth_error(status: int, detail: str, challenge: str = "") -> Problem:
+    """Return a `Problem` with the ``WWW-Authenticate`` challenge of RFC 6750."""
     return Problem(status, detail, {"WWW-Authenticate": f'Bearer realm="coterie"{challenge}'})
 
 
-def token_of(header: str | None, known: TokenFile) -> Token:
-    """The token in an ``Authorization`` header; a `Problem` for any other."""
-    kind, _, text = (header or "").partition(" ")
-    if kind.lower() != "bearer":
-        raise denied(401, "this agent asks for a bearer token")
-    token = known.find(text.strip())
+def authenticate(header: str | None, token_file: TokenFile) -> Token:
+    """Return the token that an ``Authorization`` header presents, or raise a 401 `Problem`."""
+    scheme, _, credentials = (header or "").partition(" ")
+    if scheme.lower() != "bearer":
+        raise auth_error(401, "this agent requires a bearer token")
+    token = token_file.find(credentials.strip())
     if token is None:
-        raise denied(401, "the agent does not know this token", ', error="invalid_token"')
+        raise auth_error(401, "the agent does not know this token", ', error="invalid_token"')
     return token
 
 
 class RouteFor(Route):
-    """A route that looks whether the token of its client allows what is asked."""
+    """A route that checks the scope and prefix of the client's token before calling the handler."""
 
-    def __init__(self, path: str, endpoint: Endpoint, method: str, needed: Need) -> None:
+    def __init__(self, path: str, endpoint: Endpoint, method: str, required_scope: Need) -> None:
         super().__init__(path, endpoint, methods=[method])
-        self.needed = needed
+        self.required_scope = required_scope
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         token: Token | None = scope.get(TOKEN)
         if token is not None:
-            need, body = self.needed, b""
-            if token.prefix and need.name.startswith("."):
+            required, body = self.required_scope, b""
+            if token.prefix and required.name.startswith("."):
                 body = await Request(scope, receive).body()
-                receive = once(body, receive)
-            if why := token.refusal(need.scope, lambda: _names(need.name, scope, body)):
-                raise denied(403, why, f', error="insufficient_scope", scope="{need.scope}"')
+                receive = replay_body(body, receive)
+            if reason := token.refusal(
+                required.scope, lambda: _requested_names(required.name, scope, body)
+            ):
+                raise auth_error(
+                    403, reason, f', error="insufficient_scope", scope="{required.scope}"'
+                )
         response = await self.endpoint(Request(scope, receive, send))
         await response(scope, receive, send)
 
 
-def _names(where: str, scope: Scope, body: bytes) -> list[Any]:
-    """What a request names where `Need` says; None where that is missing."""
-    if where == "*":
+def _requested_names(source: str, scope: Scope, body: bytes) -> list[Any]:
+    """Extract the names that `source` (see `Need.name`) points to. A missing name is None."""
+    if source == "*":
         return []
-    if where.startswith("."):
+    if source.startswith("."):
         content = parse_json(body)
-        return [content.get(where[1:]) if isinstance(content, dict) else None]
-    if where.startswith("?"):
+        return [content.get(source[1:]) if isinstance(content, dict) else None]
+    if source.startswith("?"):
         query = Request(scope).query_params
-        return [next((query[name] for name in where[1:].split("|") if name in query), None)]
-    return [scope["path_params"].get(where)]
+        return [next((query[name] for name in source[1:].split("|") if name in query), None)]
+    return [scope["path_params"].get(source)]
 
 
 def who(scope: Scope) -> str | int:
-    """Who has sent a request, as the audit log takes it."""
+    """Return the client's identity for the audit log: a token name, a Unix user ID or "local"."""
     if TOKEN in scope:
         return f"token {scope[TOKEN].name}"
     user: int | None = scope.get("state", {}).get(USER)
@@ -239,75 +261,85 @@ def who(scope: Scope) -> str | int:
 
 
 def route(request: str, scope: tokens.Scope, name: str = "") -> Callable[[F], F]:
-    """Have a method of a `Resource` answer a request like ``GET /v1/members/{name:text}``, which
-    `Need`s this of a token.
+    """Register a method of a `Resource` as a request handler.
+
+    Args:
+        request: The HTTP method and path pattern, such as ``GET /v1/members/{name:text}``.
+        scope: The token scope that the route requires.
+        name: Where to find the name that must match the token's prefix; see `Need.name`.
     """
 
     def mark(method: F) -> F:
-        answers = [*getattr(method, "answers", ()), (request, Need(scope, name))]
-        method.answers = answers  # type: ignore[attr-defined]
+        route_specs = [*getattr(method, "route_specs", ()), (request, Need(scope, name))]
+        method.route_specs = route_specs  # type: ignore[attr-defined]
         return method
 
     return mark
 
 
 class Resource:
-    """What can be asked about one thing. Its methods answer requests, as their `route` says."""
+    """Base class for a group of related handlers, which are methods decorated with `route`.
+
+    The docstring of a handler is published as its description in `/openapi.json`.
+    """
 
     def __init__(self, node: Node) -> None:
         self.node = node
 
     def routes(self) -> list[RouteFor]:
-        """A route for each request that a method is marked with."""
+        """Return a route for every `route` decorator on the methods of this class."""
         return [
-            RouteFor(path, getattr(self, name), method, need)
+            RouteFor(path, getattr(self, name), method, required)
             for name, member in vars(type(self)).items()
-            for request, need in getattr(member, "answers", ())
+            for request, required in getattr(member, "route_specs", ())
             for method, path in [request.split(" ")]
         ]
 
 
 class SegmentConvertor(Convertor[str]):
-    """One path segment, percent-decoded after routing, so that names and keys may hold slashes."""
+    """Matches one path segment, and percent-decodes it after routing so it can contain slashes."""
 
     regex = "[^/]*"
 
     def convert(self, value: str) -> str:
-        """The text that the segment stands for."""
-        return decoded(value)
+        return decode_segment(value)
 
 
 class KeysConvertor(Convertor[list[str]]):
-    """All segments that are left: the keys of maps within maps."""
+    """Matches all remaining path segments, which are the keys of nested maps."""
 
     regex = ".+"
 
     def convert(self, value: str) -> list[str]:
-        """The texts that the segments stand for."""
-        return [decoded(segment) for segment in value.split("/")]
+        return [decode_segment(segment) for segment in value.split("/")]
 
 
 register_url_convertor("text", SegmentConvertor())
 register_url_convertor("keys", KeysConvertor())
 
 
-def decoded(segment: str) -> str:
-    """The text of a segment of a path."""
+def decode_segment(segment: str) -> str:
+    """Percent-decode a path segment, or raise a 400 `Problem` if it is not valid UTF-8."""
     try:
         return unquote(segment, errors="strict")
     except UnicodeDecodeError:
-        raise Problem(400, f"{segment!r} in the path is not UTF-8") from None
+        raise Problem(400, f"the path segment {segment!r} is not valid UTF-8") from None
 
 
-def check_is_whole(request: Request, open_: Callable[[str], Sized]) -> None:
-    """Refuse a change of a whole set or map that may be meant for one entry of that called ``.``.
+def reject_ambiguous_dot_path(request: Request, open_: Callable[[str], Sized]) -> None:
+    """Reject a write to an entire set or map if it may be meant for an entry of the value ``.``.
 
-    Many clients make ``/v1/sets/x`` of ``/v1/sets/./x``. They all send a ``User-Agent``. A name in
-    the query is what it says.
+    Many clients normalize ``/v1/sets/./x`` to ``/v1/sets/x``, which turns an operation on the
+    element ``x`` into an operation on the set ``x``. All such clients send a ``User-Agent``. The
+    path is ambiguous only if a value named ``.`` exists, and a name in the query is never
+    ambiguous.
     """
     if "user-agent" not in request.headers or "name" in request.query_params:
         return
-    with suppress(CrdtError):  # the name has another type
+    # A `CrdtError` means that the value named "." has a different type.
+    with suppress(CrdtError):
         if len(open_(".")):
-            what = "many clients remove the name '.' from a path, and there is a value of that name"
-            raise Problem(400, f"{what}: put the name that you mean into the query, ?name=")
+            reason = (
+                "ambiguous path: a value named '.' exists, and many clients remove '.' segments"
+            )
+            raise Problem(400, f"{reason}; pass the intended name as ?name= instead")

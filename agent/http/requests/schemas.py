@@ -1,5 +1,7 @@
-"""What `/openapi.json` says of a route beyond the docstring of its handler: JSON Schema, in the few
-words of this module. A type of Python stands for its schema.
+"""JSON Schema builders, and the decorator that attaches schemas to a handler.
+
+The schemas are published in `/openapi.json` and used to validate request bodies. Wherever a schema
+is expected, `str`, `int`, `float`, `bool` or `Any` can be passed instead.
 """
 
 from __future__ import annotations
@@ -12,82 +14,83 @@ Schema = Mapping[str, Any]
 TYPES = {str: "string", int: "integer", float: "number", bool: "boolean"}
 
 COUNT: Schema = {"type": "integer", "minimum": 0, "maximum": 999_999_999}
-TIME: Schema = {"type": "string", "pattern": r"^[0-9]{1,6}(\.[0-9]{1,3})?(ms|s|m|h)?$"}
-"""A length of time, like ``30s``."""
+DURATION: Schema = {"type": "string", "pattern": r"^[0-9]{1,6}(\.[0-9]{1,3})?(ms|s|m|h)?$"}
+"""A duration such as ``30s``."""
 
 ACKS: Schema = {"type": "string", "pattern": "^([1-9][0-9]{0,8}|majority|all)$"}
-"""How many members have to hold a write."""
+"""The number of members that must acknowledge a write."""
 
-WAITS = {"acks": ACKS, "timeout": TIME}
-"""The parameters of all writes of data."""
+ACK_PARAMETERS = {"acks": ACKS, "timeout": DURATION}
+"""Query parameters that every write of replicated data accepts."""
 
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-class Details(NamedTuple):
-    """What is known of a handler."""
+class RouteDetails(NamedTuple):
+    """The request and response formats of a handler."""
 
-    answer: Any = Any
-    """The object in an answer of 200."""
+    response: Any = Any
+    """Schema of the body of a 200 response."""
     body: Any = None
-    """The body that it takes. None: none."""
+    """Schema of the request body, or None if the route takes no body."""
     query: Mapping[str, Any] = {}
-    """The parameters of the query that it knows."""
-    needs: tuple[str, ...] = ()
-    """Those that must be there."""
-    media: str = "application/json"
-    """The type of the answer."""
+    """Schemas of the supported query parameters."""
+    required: tuple[str, ...] = ()
+    """Names of the required query parameters."""
+    media_type: str = "application/json"
+    """Media type of the response."""
     may_stream: bool = False
-    """Whether a parameter makes it a stream of server-sent events."""
+    """Whether a query parameter can turn the response into a stream of server-sent events."""
     writes: bool = False
-    """Whether it changes data, and so takes what all such routes take: `acks` and some headers."""
-    takes: str = "application/json"
-    """The type of the body."""
-    may_be_empty: bool = False
-    """Whether the body may be left out."""
+    """Whether the route writes replicated data, and so accepts `acks` and the write headers."""
+    body_media_type: str = "application/json"
+    body_optional: bool = False
 
 
 def described(**details: Any) -> Callable[[F], F]:
-    """Add the fields of `Details` to a handler."""
-    made = Details(**details)
+    """Attach a `RouteDetails` built from the keyword arguments to a handler."""
+    route_details = RouteDetails(**details)
 
     def add(handler: F) -> F:
-        handler.details = made  # type: ignore[attr-defined]
+        handler.details = route_details  # type: ignore[attr-defined]
         return handler
 
     return add
 
 
 def schema(kind: Any) -> Schema:
-    """The schema of a type, or a schema as it is. That of `Any` allows everything."""
+    """Return the schema for a Python type, or `kind` itself if it is already a schema."""
     if isinstance(kind, Mapping):
         return kind
     return {} if kind is Any else {"type": TYPES[kind]}
 
 
-def listed(items: Any) -> Schema:
-    """A list of these."""
+def array_of(items: Any) -> Schema:
+    """Return the schema of an array whose elements match `items`."""
     return {"type": "array", "items": schema(items)}
 
 
 def mapping(values: Any) -> Schema:
-    """An object with any keys and these values."""
+    """Return the schema of an object with arbitrary keys whose values match `values`."""
     return {"type": "object", "additionalProperties": schema(values)}
 
 
 def fields(*optional: str, **properties: Any) -> Schema:
-    """An object with these fields, all of them but the `optional` ones. Answers may get more."""
+    """Return the schema of an object with `properties`, all required except those in `optional`.
+
+    Additional properties are allowed, so responses can gain fields in later releases.
+    """
     required = [name for name in properties if name not in optional]
     schemas = {name: schema(kind) for name, kind in properties.items()}
     return {"type": "object", "properties": schemas, "required": required}
 
 
-def only(*optional: str, **properties: Any) -> Schema:
-    """The same, and no other field: for bodies."""
+def only_fields(*optional: str, **properties: Any) -> Schema:
+    """Return a schema like `fields` that forbids additional properties, for request bodies."""
     return {**fields(*optional, **properties), "additionalProperties": False}
 
 
 def one_of(*values: str) -> Schema:
-    """One of these texts."""
+    """Return the schema of a string enumeration."""
     return {"type": "string", "enum": values}

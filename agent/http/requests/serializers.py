@@ -1,16 +1,16 @@
-"""Members, services and their checks as JSON: their fields, and how these are read."""
+"""Schemas and JSON serializers for members, service instances and health checks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
 
-from coterie.agent.http.requests.schemas import COUNT, Schema, fields, listed, mapping, one_of
+from coterie.agent.http.requests.schemas import COUNT, Schema, array_of, fields, mapping, one_of
 from coterie.gossip import Member, MemberEvent, NameConflict
 from coterie.node.discovery.instances import CheckState, Instance, member_check
 from coterie.node.service_definitions import STATUSES
 
-NULLABLE: Schema = {"type": ["string", "null"]}
+NULLABLE_STRING: Schema = {"type": ["string", "null"]}
 
 STATUS = one_of(*STATUSES)
 
@@ -33,44 +33,47 @@ INSTANCE = fields(
     address=str,
     port=COUNT,
     status=STATUS,
-    tags=listed(str),
+    tags=array_of(str),
     meta=mapping(str),
     weight=COUNT,
-    maintenance=NULLABLE,
-    checks=listed(CHECK),
-    machine_checks=listed(CHECK),
+    maintenance=NULLABLE_STRING,
+    checks=array_of(CHECK),
+    machine_checks=array_of(CHECK),
 )
 
 
-def read(thing: object, schema: Schema) -> dict[str, Any]:
-    """The attributes of a thing that are the fields of a schema."""
-    return {name: getattr(thing, name) for name in schema["properties"]}
+def pick_fields(source: object, schema: Schema) -> dict[str, Any]:
+    """Return the attributes of `source` that `schema` lists as properties."""
+    return {name: getattr(source, name) for name in schema["properties"]}
 
 
 def member_object(member: Member) -> dict[str, Any]:
-    known = {"address": str(member.address), "tags": dict(member.tags)}
-    return read(member, MEMBER) | known
+    overrides = {"address": str(member.address), "tags": dict(member.tags)}
+    return pick_fields(member, MEMBER) | overrides
 
 
 def event_object(event: MemberEvent) -> dict[str, Any]:
-    """A membership event: its name and the member as it is now; for a `NameConflict` also the
-    address of the rival.
+    """Serialize a membership event as its name and the member's current state.
+
+    A `NameConflict` also includes the address of the conflicting member, as `rival`.
     """
     content = {"event": type(event).__name__, "member": member_object(event.member)}
     return content | ({"rival": str(event.rival)} if isinstance(event, NameConflict) else {})
 
 
 def check_object(check: CheckState) -> dict[str, Any]:
-    return read(check, CHECK)
+    return pick_fields(check, CHECK)
 
 
 def machine_check_objects(member: Member, checks: Iterable[CheckState]) -> list[dict[str, Any]]:
-    """The checks of a member's machine; the first one tells if it has failed."""
+    """Serialize the host-level checks of `member`. If the member has failed, a check that reports
+    the failure comes first.
+    """
     return [check_object(each) for each in (member_check(member), *checks) if each is not None]
 
 
 def instance_object(instance: Instance) -> dict[str, Any]:
-    return read(instance, INSTANCE) | {
+    return pick_fields(instance, INSTANCE) | {
         "member": instance.member.name,
         "meta": dict(instance.meta),
         "checks": [*map(check_object, instance.checks)],

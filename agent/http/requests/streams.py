@@ -1,7 +1,7 @@
-"""Streams of server-sent events.
+"""Server-sent event streams.
 
-While there are no events, a stream sends a comment every `KEEP_ALIVE` seconds, so that its reader
-can tell silence from a dead connection. It ends when the node leaves.
+An idle stream sends a comment every `KEEP_ALIVE` seconds, so the client can distinguish it from a
+dead connection. Every stream ends when the node leaves the cluster.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import trio
 from starlette.responses import Response
 
-from coterie.agent.http.requests.bodies import Stream, plain_key, shown
+from coterie.agent.http.requests.bodies import StreamResponse, jsonable, plain_key
 from coterie.agent.http.requests.serializers import event_object, instance_object
 from coterie.gossip import MemberEvent, UserEvent, UserEventsLost
 from coterie.node.coordination.presence import Arrived, Departed
@@ -32,13 +32,13 @@ from coterie.node.subscriptions import (
     ValueChanged,
 )
 
-EVENTS = "text/event-stream"
+EVENT_STREAM = "text/event-stream"
 
 KEEP_ALIVE = 10.0
-"""Seconds without an event after which a stream sends a comment."""
+"""Idle time in seconds after which a stream sends a keep-alive comment."""
 
 
-KINDS: Mapping[type, str] = {
+EVENT_KINDS: Mapping[type, str] = {
     UserEvent: "event",
     UserEventsLost: "lost",
     Snapshot: "snapshot",
@@ -52,29 +52,34 @@ KINDS: Mapping[type, str] = {
     Arrived: "arrived",
     Departed: "departed",
 }
-"""What clients call the events whose fields they get."""
+"""The `kind` that clients see for each event class that is serialized field by field."""
 
-UNTOLD = ("boot", "size")
-"""Fields that they do not get."""
-
-
-def stream(reader: Reader[Any], end: Callable[[], None] = lambda: None) -> Response:
-    """The events of a reader, until the node leaves or the client goes; then `end` is called."""
-    return Stream(texts(InTurn(reader)), EVENTS, end)
+HIDDEN_FIELDS = ("boot", "size")
+"""Event fields that are not sent to clients."""
 
 
-class Long(NamedTuple):
-    """An event that is too long to be made at once."""
+def sse_response(reader: Reader[Any], on_close: Callable[[], None] = lambda: None) -> Response:
+    """Stream events from `reader` until the node leaves or the client disconnects.
 
-    texts: Iterator[str]
-    """Its JSON. Other tasks run after each part."""
+    `on_close` is called when the stream has ended.
+    """
+    return StreamResponse(format_events(InTurn(reader)), EVENT_STREAM, on_close)
 
 
-async def texts(
+class LargeEvent(NamedTuple):
+    """An event that is too large to serialize without yielding to other tasks."""
+
+    fragments: Iterator[str]
+    """Consecutive fragments of the event's JSON. Other tasks run after each fragment."""
+
+
+async def format_events(
     reader: AsyncIterator[Any], position: Callable[[], str] = lambda: ""
 ) -> AsyncGenerator[str, None]:
-    """Server-sent events, with a comment at once and whenever there is none for a while. Each has
-    the `position` after it as its id, where there is one.
+    """Format the items of `reader` as server-sent events.
+
+    A comment is sent immediately, and again whenever the stream has been idle. `position` is called
+    after each event, and a non-empty result becomes the event's `id`.
     """
     yield ": here\n\n"
     while True:
@@ -88,19 +93,19 @@ async def texts(
             yield ": still here\n\n"
             continue
         content = ""
-        if isinstance(event, Long):
+        if isinstance(event, LargeEvent):
             yield "data: "
-            for text in event.texts:
+            for text in event.fragments:
                 yield text
         else:
             content = json.dumps(stream_object(event), ensure_ascii=False, allow_nan=False)
             content = f"data: {content}"
-        at = position()
-        yield f"{content}\n" + (f"id: {at}\n\n" if at else "\n")
+        event_id = position()
+        yield f"{content}\n" + (f"id: {event_id}\n\n" if event_id else "\n")
 
 
 def stream_object(event: Any) -> dict[str, Any]:
-    """An item of a stream as JSON; a dictionary is JSON already."""
+    """Convert a stream item to a JSON object. A `dict` is returned unchanged."""
     match event:
         case dict():
             return event
@@ -110,8 +115,8 @@ def stream_object(event: Any) -> dict[str, Any]:
             return {"kind": "member", **event_object(event)}
         case logging.LogRecord():
             return {"kind": "log", "level": event.levelname, "message": event.getMessage()}
-    content = {"kind": KINDS[type(event)]}
+    content = {"kind": EVENT_KINDS[type(event)]}
     for name in event.__slots__:
-        if name not in UNTOLD:
-            content[name] = (plain_key if name == "key" else shown)(getattr(event, name))
+        if name not in HIDDEN_FIELDS:
+            content[name] = (plain_key if name == "key" else jsonable)(getattr(event, name))
     return content

@@ -1,4 +1,4 @@
-"""Two agents that know each other."""
+"""A fixture with two agent processes that form a cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An agent in a network of its own, like that of a pod, and commands that reach it from outside."""
+"""Runs an agent in its own network namespace, like a pod, and connects to it from outside."""
 
 import json
 import os
@@ -11,11 +11,11 @@ from tests.node.test_udp import UNSHARE
 from tests.node.waiting import until
 
 ADDRESSES = "10.9.0.2", "fd09::2"
-"""Those of the agent, which commands outside call."""
+"""The agent's IPv4 and IPv6 addresses, as seen from outside its namespace."""
 
 
 def from_outside(options, commands):
-    """What each command prints, outside the network of an agent with these options."""
+    """Start an agent with `options`, run `commands` outside its network, and return outputs."""
     line = [*UNSHARE, sys.executable, "-m", __name__, json.dumps([options, commands])]
     done = subprocess.run(
         line,
@@ -30,10 +30,11 @@ def from_outside(options, commands):
 
 
 def main(options, commands):
-    """Make both networks, and run the agent in one of them."""
+    """Connect two namespaces with a veth pair, and run the agent and commands on either side."""
     with ExitStack() as stack:
         agent = [sys.executable, "-P", "-m", "coterie", "agent", "--name", "pod", "--dev", *options]
-        start = 'ip link set lo up; read _; exec "$@"'  # when it has its card
+        # `read` delays the agent until its network interface has been configured.
+        start = 'ip link set lo up; read _; exec "$@"'
         pod = stack.enter_context(
             subprocess.Popen(
                 ["unshare", "--net", "sh", "-c", start, "sh", *agent],
@@ -44,28 +45,28 @@ def main(options, commands):
         until(lambda: network(pod.pid) != network("self"))
         run("ip link add node type veth peer name card")
         run(f"ip link set card netns {pod.pid}")
-        within = f"nsenter --net=/proc/{pod.pid}/ns/net ip"
-        for card, ip, number in (("node", "ip", 1), ("card", within, 2)):
-            run(f"{ip} address add 10.9.0.{number}/24 dev {card}")
-            run(f"{ip} address add fd09::{number}/64 dev {card} nodad")
-            run(f"{ip} link set {card} up")
+        pod_ip = f"nsenter --net=/proc/{pod.pid}/ns/net ip"
+        for interface, ip, number in (("node", "ip", 1), ("card", pod_ip, 2)):
+            run(f"{ip} address add 10.9.0.{number}/24 dev {interface}")
+            run(f"{ip} address add fd09::{number}/64 dev {interface} nodad")
+            run(f"{ip} link set {interface} up")
         pod.stdin.write("go\n")
         pod.stdin.flush()
-        said = []
+        log_lines = []
         for line in pod.stderr:
-            said.append(line)
+            log_lines.append(line)
             if "/readyz is 200" in line:
                 break
         else:
-            sys.exit("".join(said))
-        print(json.dumps([run_here(command) for command in commands]))
+            sys.exit("".join(log_lines))
+        print(json.dumps([capture(command) for command in commands]))
 
 
 def run(line):
     subprocess.run(line.split(), check=True)
 
 
-def run_here(command):
+def capture(command):
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     return done.stdout + done.stderr
 

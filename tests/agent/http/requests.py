@@ -1,4 +1,4 @@
-"""Requests to an agent, and what their answers have to be."""
+"""Helpers that send HTTP requests to an agent and check the responses."""
 
 import http.client
 import json
@@ -9,7 +9,7 @@ import pytest
 
 from coterie.cli.demo.cluster import Agent
 
-Answer = tuple[int, str, Any]
+Reply = tuple[int, str, Any]
 
 
 def ask(
@@ -18,8 +18,8 @@ def ask(
     target: str,
     body: bytes | str | None = None,
     headers: dict[str, str] | None = None,
-) -> Answer:
-    """One request on a connection of its own: status, content type and the object."""
+) -> Reply:
+    """Send a request on a new connection, and return the status, content type and parsed body."""
     connection = http.client.HTTPConnection(agent.http.removeprefix("http://"), timeout=10)
     try:
         connection.request(method, target, body, headers or {})
@@ -31,18 +31,18 @@ def ask(
         connection.close()
 
 
-def value(agent: Agent, method: str, target: str, body: bytes | str | None = None) -> Any:
-    """The value in an answer that has to be 200."""
+def request_value(agent: Agent, method: str, target: str, body: bytes | str | None = None) -> Any:
+    """Send a request, assert that the status is 200, and return the `value` field."""
     status, kind, content = ask(agent, method, target, body)
     assert (status, kind) == (200, "application/json"), content
     return content["value"]
 
 
-def refused(answer: Answer, status: int) -> dict[str, Any]:
-    """A problem as RFC 9457 has it."""
-    assert answer[0] == status, answer
-    assert answer[1] == "application/problem+json"
-    problem = answer[2]
+def assert_problem(reply: Reply, status: int) -> dict[str, Any]:
+    """Assert that `reply` is an RFC 9457 problem with `status`, and return its body."""
+    assert reply[0] == status, reply
+    assert reply[1] == "application/problem+json"
+    problem = reply[2]
     assert isinstance(problem, dict)
     assert problem["status"] == status
     assert problem["title"]
@@ -50,8 +50,8 @@ def refused(answer: Answer, status: int) -> dict[str, Any]:
     return problem
 
 
-def told(agent: Agent, request: str) -> str:
-    """All that an agent answers to these lines, until it closes the connection."""
+def raw_exchange(agent: Agent, request: str) -> str:
+    """Send `request` with CRLF line endings, and return all output until the connection closes."""
     host, port = agent.http.removeprefix("http://").split(":")
     with socket.create_connection((host, int(port)), timeout=10) as connection:
         connection.sendall(request.replace("\n", "\r\n").encode())

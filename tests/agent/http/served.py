@@ -1,4 +1,4 @@
-"""An agent within the process of a test."""
+"""Runs an agent inside the test process."""
 
 from contextlib import asynccontextmanager
 
@@ -11,7 +11,7 @@ from coterie.node import Config
 
 @asynccontextmanager
 async def served(**settings):
-    """The address of an agent with these settings, without the scheme."""
+    """Run an agent with `settings`, and yield its HTTP address without the scheme."""
     config = Config(name="agent", bind="127.0.0.1:0", **{"http": "127.0.0.1:0"} | settings)
     with opened(config) as listeners:
         async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""The agent's own routes: health, status, faults; and requests that no route answers."""
+"""Tests for the health, status and fault routes, and for routing and origin checks."""
 
 from contextlib import closing
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ import trio.testing
 from starlette.requests import Request
 from starlette.routing import Route
 
-from coterie.agent.http.requests.problems import Problem, refusals
+from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Routing
 from coterie.agent.server.application import AgentRoutes
 from coterie.cli.demo.cluster import Agent
@@ -21,12 +21,12 @@ from coterie.gossip import Address, Member
 from coterie.gossip.effects import Readiness
 from coterie.node import Config
 from coterie.node.node_lock import ValueClosed
-from tests.agent.http.requests import ask, refused, told, value
+from tests.agent.http.requests import ask, assert_problem, raw_exchange, request_value
 from tests.agent.http.served import served
 from tests.node.waiting import until
 
 
-def test_the_status_says_who_the_agent_is(agent: Agent) -> None:
+def test_status_reports_agent_identity_and_cluster_view(agent: Agent) -> None:
     status, _, content = ask(agent, "GET", "/v1/status")
     assert status == 200
     assert content["name"] == "solo"
@@ -41,12 +41,12 @@ def test_the_status_says_who_the_agent_is(agent: Agent) -> None:
 
 
 @pytest.mark.parametrize("target", ["/v1", "/v1/nothing", "/v1/status/", "/v1/sets/s/a/b"])
-def test_an_unknown_path_is_a_problem(agent: Agent, target: str) -> None:
-    refused(ask(agent, "GET", target), 404)
+def test_unknown_path_returns_404(agent: Agent, target: str) -> None:
+    assert_problem(ask(agent, "GET", target), 404)
 
 
-def test_a_wrong_method_is_a_problem(agent: Agent) -> None:
-    refused(ask(agent, "DELETE", "/v1/status"), 405)
+def test_unsupported_method_returns_405(agent: Agent) -> None:
+    assert_problem(ask(agent, "DELETE", "/v1/status"), 405)
 
 
 @pytest.mark.parametrize(
@@ -58,13 +58,15 @@ def test_a_wrong_method_is_a_problem(agent: Agent) -> None:
         ("/v1/counters/c", "DELETE, GET, HEAD, POST"),
     ],
 )
-def test_a_wrong_method_is_told_the_right_ones(agent: Agent, target: str, methods: str) -> None:
-    answer = told(agent, f"PATCH {target} HTTP/1.1\nHost: localhost\nConnection: close\n\n")
-    assert f"\r\nallow: {methods}\r\n".lower() in answer.lower()
+def test_405_response_lists_allowed_methods(agent: Agent, target: str, methods: str) -> None:
+    response = raw_exchange(
+        agent, f"PATCH {target} HTTP/1.1\nHost: localhost\nConnection: close\n\n"
+    )
+    assert f"\r\nallow: {methods}\r\n".lower() in response.lower()
 
 
-def test_a_path_that_is_not_utf_8_is_a_problem(agent: Agent) -> None:
-    refused(ask(agent, "GET", "/v1/counters/%ff"), 400)
+def test_non_utf8_path_returns_400(agent: Agent) -> None:
+    assert_problem(ask(agent, "GET", "/v1/counters/%ff"), 400)
 
 
 @pytest.mark.parametrize(
@@ -81,8 +83,8 @@ def test_a_path_that_is_not_utf_8_is_a_problem(agent: Agent) -> None:
         {"Sec-Fetch-Site": "same-site", "Sec-Fetch-Mode": "cors"},
     ],
 )
-def test_a_web_page_elsewhere_is_not_answered(agent: Agent, headers: dict[str, str]) -> None:
-    refused(ask(agent, "GET", "/v1/status", headers=headers), 403)
+def test_cross_origin_request_is_rejected(agent: Agent, headers: dict[str, str]) -> None:
+    assert_problem(ask(agent, "GET", "/v1/status", headers=headers), 403)
 
 
 @pytest.mark.parametrize(
@@ -91,13 +93,15 @@ def test_a_web_page_elsewhere_is_not_answered(agent: Agent, headers: dict[str, s
         {"Host": "127.0.0.2:7848"},
         {"Host": "[::1]:7848"},
         {"Host": "LOCALHOST"},
-        {"Host": "localhost:9000", "Origin": "http://localhost:9000"},  # through a tunnel
+        # The page was loaded through a tunnel.
+        {"Host": "localhost:9000", "Origin": "http://localhost:9000"},
         {"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Mode": "cors"},
         {"Sec-Fetch-Site": "none", "Sec-Fetch-Mode": "navigate"},
-        {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"},  # a link that was followed
+        # The user followed a link from a different site.
+        {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"},
     ],
 )
-def test_programs_and_pages_of_this_machine_are_answered(
+def test_local_clients_and_same_origin_pages_are_served(
     agent: Agent, headers: dict[str, str]
 ) -> None:
     assert ask(agent, "GET", "/v1/status", headers=headers)[0] == 200
@@ -112,84 +116,90 @@ def test_programs_and_pages_of_this_machine_are_answered(
         ("GET http://coterie.example/healthz HTTP/1.0\nHost: localhost\n\n", 403),
     ],
 )
-def test_load_balancers_and_proxies_are_answered(agent: Agent, request_: str, status: int) -> None:
-    assert told(agent, request_).startswith(f"HTTP/1.1 {status} ")
+def test_http10_and_absolute_form_requests_are_served_only_for_local_hosts(
+    agent: Agent, request_: str, status: int
+) -> None:
+    assert raw_exchange(agent, request_).startswith(f"HTTP/1.1 {status} ")
 
 
 @pytest.mark.parametrize("target", ["/v1/events", "/v1/monitor", "/v1/broadcasts", "/v1/maps/m"])
-def test_the_head_of_an_answer_is_its_end(agent: Agent, target: str) -> None:
+def test_head_response_ends_after_headers(agent: Agent, target: str) -> None:
     lines = f"HEAD {target} HTTP/1.1\nHost: localhost\n\n"
     last = "GET /healthz HTTP/1.1\nHost: localhost\nConnection: close\n\n"
-    answer = told(agent, lines + last)
-    assert answer.count("HTTP/1.1 200 ") == 2
-    assert answer.endswith('{"status":"ok"}')
+    response = raw_exchange(agent, lines + last)
+    assert response.count("HTTP/1.1 200 ") == 2
+    assert response.endswith('{"status":"ok"}')
 
 
-TYPED = {"User-Agent": "curl/7.88.1"}
+CURL_HEADERS = {"User-Agent": "curl/7.88.1"}
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
 @pytest.mark.parametrize("target", ["/v1/maps/dots/", "/v1/sets/dots/", "/v1/maps/", "/v1/sets/"])
-def test_a_path_that_may_have_ended_in_dots_is_refused(
+def test_trailing_slash_from_normalizing_client_is_rejected(
     agent: Agent, method: str, target: str
 ) -> None:
     names = ask(agent, "GET", "/v1/names")
-    problem = refused(ask(agent, method, target, "{}", TYPED), 400)
+    problem = assert_problem(ask(agent, method, target, "{}", CURL_HEADERS), 400)
     assert "?key=" in problem["detail"]
     assert ask(agent, "GET", "/v1/names") == names
 
 
 @pytest.mark.parametrize("name", [".", "..", "", "a/b", "%2E"])
-def test_names_and_keys_may_be_in_the_query(agent: Agent, name: str) -> None:
+def test_names_and_keys_can_be_passed_in_query(agent: Agent, name: str) -> None:
     query = urlencode({"key": name})
-    assert ask(agent, "PUT", f"/v1/maps/queried?{query}", "1", TYPED)[0] == 200
-    assert value(agent, "GET", "/v1/maps/queried") == {name: 1}
-    assert ask(agent, "GET", f"/v1/maps/queried?{query}", None, TYPED)[2] == {"value": 1}
-    assert ask(agent, "DELETE", f"/v1/maps/queried?{query}", None, TYPED)[0] == 200
+    assert ask(agent, "PUT", f"/v1/maps/queried?{query}", "1", CURL_HEADERS)[0] == 200
+    assert request_value(agent, "GET", "/v1/maps/queried") == {name: 1}
+    assert ask(agent, "GET", f"/v1/maps/queried?{query}", None, CURL_HEADERS)[2] == {"value": 1}
+    assert ask(agent, "DELETE", f"/v1/maps/queried?{query}", None, CURL_HEADERS)[0] == 200
     query = urlencode({"name": name, "element": name})
-    assert ask(agent, "PUT", f"/v1/sets?{query}", None, TYPED)[2] == {"value": [name]}
-    assert ask(agent, "DELETE", f"/v1/sets?{query}", None, TYPED)[2] == {"value": []}
+    assert ask(agent, "PUT", f"/v1/sets?{query}", None, CURL_HEADERS)[2] == {"value": [name]}
+    assert ask(agent, "DELETE", f"/v1/sets?{query}", None, CURL_HEADERS)[2] == {"value": []}
 
 
-def test_the_name_of_a_dot_is_dropped_by_the_query(agent: Agent) -> None:
+def test_name_consisting_of_dot_is_dropped_via_query(agent: Agent) -> None:
     for name in ("", "."):
         assert ask(agent, "PUT", f"/v1/sets?{urlencode({'name': name})}&element=x")[0] == 200
-    assert "?name=" in refused(ask(agent, "DELETE", "/v1/names/", None, TYPED), 400)["detail"]
-    assert ask(agent, "DELETE", "/v1/names?name=.", None, TYPED)[2] == {"dropped": "."}
-    assert ask(agent, "GET", "/v1/sets?name=", None, TYPED)[2] == {"value": ["x"]}
-    assert ask(agent, "DELETE", "/v1/names?name=", None, TYPED)[2] == {"dropped": ""}
+    assert (
+        "?name="
+        in assert_problem(ask(agent, "DELETE", "/v1/names/", None, CURL_HEADERS), 400)["detail"]
+    )
+    assert ask(agent, "DELETE", "/v1/names?name=.", None, CURL_HEADERS)[2] == {"dropped": "."}
+    assert ask(agent, "GET", "/v1/sets?name=", None, CURL_HEADERS)[2] == {"value": ["x"]}
+    assert ask(agent, "DELETE", "/v1/names?name=", None, CURL_HEADERS)[2] == {"dropped": ""}
 
 
 @pytest.mark.parametrize(
     ("method", "kind", "body"), [("DELETE", "sets", None), ("PUT", "maps", '{"a": 1}')]
 )
-def test_what_may_be_meant_for_the_name_of_a_dot_changes_no_other_one(
+def test_ambiguous_dot_path_does_not_modify_other_value(
     agent: Agent, method: str, kind: str, body: str | None
 ) -> None:
-    target = f"/v1/{kind}/another"  # sent for /v1/sets/./another
-    assert ask(agent, "PUT", f"/v1/{kind}/another/x", "1", TYPED)[0] == 200
-    before = value(agent, "GET", target)
-    assert ask(agent, "PUT", f"/v1/{kind}?name=.&key=another", "1", TYPED)[0] == 200
-    assert "?name=" in refused(ask(agent, method, target, body, TYPED), 400)["detail"]
-    assert value(agent, "GET", target) == before
-    assert ask(agent, method, f"/v1/{kind}?name=another", body, TYPED)[0] == 200
-    assert value(agent, "GET", target) != before
+    # A normalizing client sends this path for /v1/sets/./another.
+    target = f"/v1/{kind}/another"
+    assert ask(agent, "PUT", f"/v1/{kind}/another/x", "1", CURL_HEADERS)[0] == 200
+    before = request_value(agent, "GET", target)
+    assert ask(agent, "PUT", f"/v1/{kind}?name=.&key=another", "1", CURL_HEADERS)[0] == 200
+    assert "?name=" in assert_problem(ask(agent, method, target, body, CURL_HEADERS), 400)["detail"]
+    assert request_value(agent, "GET", target) == before
+    assert ask(agent, method, f"/v1/{kind}?name=another", body, CURL_HEADERS)[0] == 200
+    assert request_value(agent, "GET", target) != before
     assert ask(agent, method, target, body)[0] == 200
-    assert ask(agent, "DELETE", f"/v1/{kind}?name=.&key=another", None, TYPED)[0] == 200
-    assert ask(agent, method, target, body, TYPED)[0] == 200
+    assert ask(agent, "DELETE", f"/v1/{kind}?name=.&key=another", None, CURL_HEADERS)[0] == 200
+    assert ask(agent, method, target, body, CURL_HEADERS)[0] == 200
 
 
-def test_the_log_says_when_the_agent_is_ready_for_traffic(agent: Agent) -> None:
+def test_agent_logs_when_it_becomes_ready(agent: Agent) -> None:
     until(lambda: ask(agent, "GET", "/readyz")[0] == 200)
     until(lambda: " /readyz is 200: no other member answered\n" in agent.log.read_text())
 
 
-def test_faults_are_addresses(agent: Agent) -> None:
+def test_faults_route_accepts_only_valid_addresses(agent: Agent) -> None:
     body = '{"block": ["127.0.0.1:9"]}'
     assert ask(agent, "PUT", "/v1/faults", body)[2] == {"block": ["127.0.0.1:9"]}
     assert ask(agent, "PUT", "/v1/faults", '{"block": []}')[2] == {"block": []}
-    refused(ask(agent, "PUT", "/v1/faults", '{"block": ["nonsense"]}'), 400)
-    refused(ask(agent, "PUT", "/v1/faults", '{"block": [1]}'), 400)
+    assert_problem(ask(agent, "PUT", "/v1/faults", '{"block": ["nonsense"]}'), 400)
+    assert_problem(ask(agent, "PUT", "/v1/faults", '{"block": [1]}'), 400)
 
 
 READY = Readiness(ready=True, reason="")
@@ -198,7 +208,7 @@ SETTINGS = Config(name="a")
 
 @dataclass
 class StubNode:
-    """As much of a node as readiness looks at."""
+    """The subset of `Node` that the readiness and fault routes use."""
 
     phase: str = "running"
     name: str = "a"
@@ -222,7 +232,7 @@ async def readiness(agent: AgentRoutes) -> int:
         return problem.status
 
 
-async def test_a_node_is_ready_when_its_members_say_so_and_says_what_is_missing():
+async def test_readyz_follows_node_readiness_and_reports_reason():
     node = StubNode(readiness=Readiness(ready=False, reason="b has not answered yet"))
     with pytest.raises(Problem, match="b has not answered yet"):
         await routes(node).readyz(Request({"type": "http"}))
@@ -230,19 +240,21 @@ async def test_a_node_is_ready_when_its_members_say_so_and_says_what_is_missing(
     assert await readiness(routes(node)) == 200
 
 
-async def test_a_node_that_leaves_is_not_ready(autojump_clock: trio.testing.MockClock) -> None:
+async def test_leaving_node_is_not_ready(autojump_clock: trio.testing.MockClock) -> None:
     assert await readiness(routes(StubNode(phase="leaving"))) == 503
 
 
-async def test_faults_are_off_by_default(autojump_clock: trio.testing.MockClock) -> None:
+async def test_fault_injection_is_disabled_by_default(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     with pytest.raises(Problem) as caught:
         await routes(StubNode()).faults(Request({"type": "http"}))
     assert caught.value.status == 403
 
 
-async def test_a_write_while_the_node_leaves_is_for_another_agent():
+async def test_write_to_leaving_node_returns_503():
     async def write(_):
-        with refusals():
+        with translate_errors():
             raise ValueClosed("this member has left the cluster")
 
     async def send(message):
@@ -254,29 +266,30 @@ async def test_a_write_while_the_node_leaves_is_for_another_agent():
     assert sent[0]["status"] == 503
 
 
-def test_what_seems_to_follow_a_request_with_two_lengths_is_not_answered(agent: Agent) -> None:
+def test_request_smuggled_behind_conflicting_lengths_is_not_served(agent: Agent) -> None:
     lengths = "Content-Length: 5\nTransfer-Encoding: chunked\n\n0\n\n"
     following = "GET /v1/digest HTTP/1.1\nHost: localhost\nConnection: close\n\n"
     request = f"GET /healthz HTTP/1.1\nHost: localhost\n{lengths}{following}"
-    answer = told(agent, request)
-    assert answer.startswith("HTTP/1.1 400")
-    assert answer.count("HTTP/1.1") == 2, "the second is in the text"
+    response = raw_exchange(agent, request)
+    assert response.startswith("HTTP/1.1 400")
+    assert response.count("HTTP/1.1") == 2, "one status line, plus a mention in the error detail"
 
 
-async def test_every_stream_ends_when_the_node_leaves():
-    """One that does not breaks off a second later, and keeps the agent for so long."""
+async def test_every_stream_ends_when_node_leaves():
+    """A stream that stayed open would delay shutdown by a second and then be cut off."""
 
-    def hear(place, path, all_have_begun):
-        with closing(HTTPConnection(place, timeout=20)) as connection:
+    def read_stream(address, path, all_started):
+        with closing(HTTPConnection(address, timeout=20)) as connection:
             connection.request("GET", path)
             with connection.getresponse() as response:
                 assert response.status == 200, path
                 response.readline()
-                all_have_begun.wait(20)
-                response.read()  # an IncompleteRead is an error
+                all_started.wait(20)
+                # This raises IncompleteRead if the stream is cut off instead of ended.
+                response.read()
 
-    async with served() as place, trio.open_nursery() as nursery:
-        agent = SimpleNamespace(http=f"http://{place}")
+    async with served() as address, trio.open_nursery() as nursery:
+        agent = SimpleNamespace(http=f"http://{address}")
         paths = (await trio.to_thread.run_sync(ask, agent, "GET", "/openapi.json"))[2]["paths"]
         kinds = {
             path: list(methods["get"]["responses"]["200"]["content"])
@@ -284,13 +297,13 @@ async def test_every_stream_ends_when_the_node_leaves():
             if "get" in methods
         }
         streams = [
-            path.format(name="a", topic="a") + "?watch=true" * (len(answered) > 1)
-            for path, answered in kinds.items()
-            if "text/event-stream" in answered
+            path.format(name="a", topic="a") + "?watch=true" * (len(media_types) > 1)
+            for path, media_types in kinds.items()
+            if "text/event-stream" in media_types
         ]
         assert len(streams) >= 8
-        all_have_begun = Barrier(len(streams) + 1)
+        all_started = Barrier(len(streams) + 1)
         for path in streams:
-            nursery.start_soon(trio.to_thread.run_sync, hear, place, path, all_have_begun)
-        await trio.to_thread.run_sync(all_have_begun.wait, 20)
+            nursery.start_soon(trio.to_thread.run_sync, read_stream, address, path, all_started)
+        await trio.to_thread.run_sync(all_started.wait, 20)
         assert (await trio.to_thread.run_sync(ask, agent, "POST", "/v1/leave"))[0] == 200

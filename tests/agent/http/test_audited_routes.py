@@ -1,4 +1,4 @@
-"""With an audit log, every route answers as without one, and every change is noted."""
+"""Checks that every route still works with an audit log, and that every change is recorded."""
 
 import http.client
 import json
@@ -27,39 +27,39 @@ def log(tmp_path):
     audit_at(tmp_path / "audit.log").close()
 
 
-async def test_every_route_answers_and_is_noted(log):
-    def ask(place, method, target, body=""):
-        """The status of an answer, of which streams have no end."""
-        connection = http.client.HTTPConnection(place, timeout=20)
+async def test_every_http_route_responds_and_mutations_are_audited(log):
+    def request_status(address, method, target, body=""):
+        """Return the response status without reading the body, which may be endless."""
+        connection = http.client.HTTPConnection(address, timeout=20)
         connection.request(method, target, body)
         try:
             return connection.getresponse().status
         finally:
             connection.close()
 
-    def check(place):
-        connection = http.client.HTTPConnection(place, timeout=20)
+    def check(address):
+        connection = http.client.HTTPConnection(address, timeout=20)
         connection.request("GET", "/openapi.json")
         paths = json.loads(connection.getresponse().read())["paths"]
         connection.close()
-        asked = 0
+        request_count = 0
         for path in sorted(paths, key=LEAVE.__eq__):
             target = path.replace("{path}", "a/b").replace("{", "").replace("}", "")
             for method in map(str.upper, paths[path]):
                 for body in BODIES if method != "GET" and path != LEAVE else [""]:
-                    status = ask(place, method, target, body)
+                    status = request_status(address, method, target, body)
                     assert status < 500, (method, target, body)
-                    asked += 1
+                    request_count += 1
                     if method != "GET" and not path.startswith("/v1/limits"):
                         (record,) = latest([log], None, None, 1)
                         assert record["result"] == str(status), (method, target, record)
-        assert asked > 100
+        assert request_count > 100
 
-    async with served(audit=log) as place:
-        await trio.to_thread.run_sync(check, place)
+    async with served(audit=log) as address:
+        await trio.to_thread.run_sync(check, address)
 
 
-async def test_every_call_over_grpc_answers(log):
+async def test_every_grpc_method_responds_and_mutations_are_audited(log):
     def check(agent):
         begun = {
             path: agent.channel.stream_stream(path)(iter([b""]), timeout=2)
@@ -70,16 +70,18 @@ async def test_every_call_over_grpc_answers(log):
             grpc.StatusCode.OK,
             grpc.StatusCode.INVALID_ARGUMENT,
             grpc.StatusCode.NOT_FOUND,
-            grpc.StatusCode.DEADLINE_EXCEEDED,  # a stream without an end
+            # Streaming methods run until their deadline.
+            grpc.StatusCode.DEADLINE_EXCEEDED,
         }
         assert {path: code for path, code in codes.items() if code not in expected} == {}
 
     await with_agent(check, audit=log)
     done = {each["do"] for each in latest([log], None, None, 99)}
-    assert done == {"broadcast", "drop", "enter", "lead", "query"}  # an empty `Write` has no names
+    # An empty `Write` has no names, so it produces no record.
+    assert done == {"broadcast", "drop", "enter", "lead", "query"}
 
 
-async def test_every_endpoint_of_consul_answers_and_is_noted(log, monkeypatch):
+async def test_every_consul_endpoint_responds_and_mutations_are_audited(log, monkeypatch):
     known = {}
 
     def routes(*parts):
@@ -89,13 +91,14 @@ async def test_every_endpoint_of_consul_answers_and_is_noted(log, monkeypatch):
 
     monkeypatch.setattr(application, "Routes", routes)
     async with doors(audit=log) as agent:
-        await agent.get("catalog/datacenters")  # it is there
-        for place, endpoint in known.items():
-            method, path = place.replace("* ", "PUT ").split()
+        # Wait until the Consul listener is up.
+        await agent.get("catalog/datacenters")
+        for route, endpoint in known.items():
+            method, path = route.replace("* ", "PUT ").split()
             for body in BODIES if endpoint.scope != "read" else [""]:
                 reply = await agent.ask(method, f"{path}a/b" if path[-1] == "/" else path, body)
-                assert reply.status < 500, (place, body, reply)
+                assert reply.status < 500, (route, body, reply)
                 if endpoint.scope != "read":
                     (record,) = latest([log], None, None, 1)
-                    assert record["result"] == str(reply.status), (place, body, record)
+                    assert record["result"] == str(reply.status), (route, body, record)
     assert len(known) > 30

@@ -1,4 +1,4 @@
-"""The audit log of a whole agent: each request is in it, until what it was about is erased."""
+"""End-to-end tests of the audit log: recording changes, searching and erasure."""
 
 import getpass
 import os
@@ -16,8 +16,8 @@ from tests.agent.grpc.calling import fails, with_agent
 from tests.agent.http.served import served
 
 
-async def test_changes_are_noted_and_forgotten(tmp_path):
-    log, place = tmp_path / "audit.log", f"unix:{tmp_path}/socket"
+async def test_http_changes_are_audited_and_unsearchable_after_erasure(tmp_path):
+    log, address = tmp_path / "audit.log", f"unix:{tmp_path}/socket"
 
     def use(agent):
         agent.request("PUT", "v1", "maps", "carts", "ann", body="1")
@@ -37,14 +37,14 @@ async def test_changes_are_noted_and_forgotten(tmp_path):
         assert agent.get("v1", "audit")["last"]["number"] == 5
 
     try:
-        async with served(http=f"127.0.0.1:0,{place}", audit=log):
-            with Client(place) as agent:
+        async with served(http=f"127.0.0.1:0,{address}", audit=log):
+            with Client(address) as agent:
                 await trio.to_thread.run_sync(use, agent)
     finally:
         audit_at(log).close()
 
 
-async def test_changes_over_grpc_and_consul_are_noted(tmp_path):
+async def test_grpc_and_consul_changes_are_audited(tmp_path):
     log = tmp_path / "audit.log"
 
     def call(agent):

@@ -1,4 +1,4 @@
-"""Presence, owners and leaders over HTTP: what a request takes, and for how long."""
+"""Tests for the presence, owner and leader routes, including the lifetime of leases."""
 
 import itertools
 import json
@@ -8,7 +8,7 @@ import pytest
 
 from coterie import BlockingNode, Config
 from coterie.agent.client import Client
-from tests.agent.http.requests import ask, refused
+from tests.agent.http.requests import ask, assert_problem
 from tests.node.waiting import until
 
 
@@ -24,11 +24,11 @@ def entries(agent, topic):
 
 @pytest.fixture
 def topic(request):
-    """A topic, or the name of a leadership, that no other test has."""
+    """Return a topic or election name that is unique to the test."""
     return request.node.name.replace("[", "-").strip("]")
 
 
-def test_a_repeated_request_renews_its_entry_and_adds_no_second(agents, topic):
+def test_repeated_put_renews_presence_entry_without_duplicating_it(agents, topic):
     one, two = agents
     target = f"/v1/presence/{topic}/ann%2F1"
     for _ in range(3):
@@ -40,14 +40,14 @@ def test_a_repeated_request_renews_its_entry_and_adds_no_second(agents, topic):
     ok(one, "PUT", f"{target}?ttl=1m", "2")
     ok(one, "DELETE", f"{target}?id=other")
     until(lambda: entries(two, topic) == [{**row, "data": 2}])
-    refused(ask(one, "DELETE", f"{target}?id=other"), 404)
-    refused(ask(two, "DELETE", target), 404)
+    assert_problem(ask(one, "DELETE", f"{target}?id=other"), 404)
+    assert_problem(ask(two, "DELETE", target), 404)
     assert ok(two, "GET", target)["entries"] == [{**row, "data": 2}]
     ok(one, "DELETE", target)
-    refused(ask(one, "GET", target), 404)
+    assert_problem(ask(one, "GET", target), 404)
 
 
-def test_an_entry_ends_after_its_time_and_can_be_added_again(agents, topic):
+def test_presence_entry_expires_and_can_be_added_again(agents, topic):
     one, two = agents
     with Client(two.http) as client:
         watch = client.stream("v1", "presence", topic, watch="true")
@@ -60,7 +60,7 @@ def test_an_entry_ends_after_its_time_and_can_be_added_again(agents, topic):
     assert entries(one, topic) == []
 
 
-def test_an_entry_lasts_as_long_as_its_request_or_until_it_is_removed(agents, topic):
+def test_presence_entry_lasts_until_request_closes_or_entry_is_removed(agents, topic):
     one, two = agents
     with Client(one.http) as client, closing(client.hold("v1", "presence", topic, "ann")) as held:
         assert next(held) == {"kind": "added", "topic": topic, "entry": "ann"}
@@ -90,7 +90,7 @@ def test_an_entry_lasts_as_long_as_its_request_or_until_it_is_removed(agents, to
         assert row in entries(one, topic)
 
 
-def test_owners(agents):
+def test_agents_agree_on_key_owners_and_apply_filters(agents):
     one, two = agents
     ok(one, "PUT", "/v1/tags", '{"zone": "eu-1"}')
     until(lambda: ask(two, "GET", "/v1/owners/k?where=zone~eu-*")[0] == 200)
@@ -104,12 +104,12 @@ def test_owners(agents):
     both = ok(one, "GET", "/v1/owners/device%2017?n=5&zones=zone")
     assert sorted(owner["name"] for owner in both["owners"]) == ["one", "two"]
     assert both["mine"] is True
-    refused(ask(one, "GET", "/v1/owners/k?weights=absent"), 404)
+    assert_problem(ask(one, "GET", "/v1/owners/k?weights=absent"), 404)
 
 
-def test_candidates_for_a_time_lead_one_after_the_other(agents, topic):
+def test_leased_candidates_lead_in_succession(agents, topic):
     one, two = agents
-    refused(ask(one, "GET", f"/v1/leaders/{topic}"), 404)
+    assert_problem(ask(one, "GET", f"/v1/leaders/{topic}"), 404)
     first = ok(one, "PUT", f"/v1/leaders/{topic}/a?ttl=1m&timeout=20s")
     assert (first["leading"], first["candidate"]) == (True, "a")
     until(lambda: ask(two, "GET", f"/v1/leaders/{topic}")[0] == 200)
@@ -122,11 +122,11 @@ def test_candidates_for_a_time_lead_one_after_the_other(agents, topic):
     assert second["leading"]
     assert second["term"] > first["term"]
     ok(two, "DELETE", f"/v1/leaders/{topic}/a")
-    refused(ask(two, "DELETE", f"/v1/leaders/{topic}/a"), 404)
+    assert_problem(ask(two, "DELETE", f"/v1/leaders/{topic}/a"), 404)
     until(lambda: ask(one, "GET", f"/v1/leaders/{topic}")[0] == 404)
 
 
-def test_open_requests_lead_in_turn_also_at_one_agent(agents, topic):
+def test_streaming_candidates_lead_in_succession_even_on_same_agent(agents, topic):
     one, two = agents
     terms = []
     with Client(one.http) as first, Client(one.http) as second, Client(two.http) as third:
@@ -165,22 +165,22 @@ def test_open_requests_lead_in_turn_also_at_one_agent(agents, topic):
         ("POST", "/v1/leaders/l?majority=true", None),
     ],
 )
-def test_what_cannot_be_meant_is_a_problem_and_takes_nothing(agents, method, target, body):
-    refused(ask(agents[0], method, target, body), 400)
+def test_invalid_request_returns_400_and_acquires_nothing(agents, method, target, body):
+    assert_problem(ask(agents[0], method, target, body), 400)
     assert entries(agents[0], "t") == []
-    refused(ask(agents[0], "GET", "/v1/leaders/l"), 404)
+    assert_problem(ask(agents[0], "GET", "/v1/leaders/l"), 404)
 
 
-def test_names_of_dots_go_into_the_query(agents):
+def test_dot_names_can_be_passed_in_query(agents):
     one = agents[0]
     ok(one, "PUT", "/v1/presence?name=.&key=..&ttl=1m")
     assert [row["entry"] for row in ok(one, "GET", "/v1/presence?name=.")["entries"]] == [".."]
     assert ok(one, "GET", "/v1/owners?key=..")["key"] == ".."
     client = {"User-Agent": "curl"}
-    refused(ask(one, "PUT", "/v1/presence/t/?ttl=1m", headers=client), 400)
+    assert_problem(ask(one, "PUT", "/v1/presence/t/?ttl=1m", headers=client), 400)
 
 
-def test_a_leader_whose_agent_leaves_is_told_so(agents, topic):
+def test_leader_is_notified_when_its_agent_leaves(agents, topic):
     with Client(agents[1].http) as client:
         held = client.hold("v1", "leaders", topic)
         assert next(held)["kind"] == "leading"

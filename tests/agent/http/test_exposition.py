@@ -1,4 +1,4 @@
-"""The text for Prometheus, beside the package of its makers."""
+"""Checks the Prometheus text format against the official `prometheus_client` package."""
 
 import math
 
@@ -8,22 +8,22 @@ from hypothesis import strategies as st
 from prometheus_client import ProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie.agent.http.metrics import metric, process, text_format
+from coterie.agent.http.metrics import metric, process_metrics, text_format
 from coterie.gossip.statistics import Histogram
 
 NUMBERS = st.integers(-(2**53), 2**53) | st.floats(allow_nan=False) | st.booleans()
 
 
 def read(*metrics):
-    """What Prometheus' own package reads."""
+    """Serialize `metrics`, and parse the result with the official parser."""
     return [*text_string_to_metric_families(text_format(metrics).decode())]
 
 
 @given(st.dictionaries(st.tuples(st.text(), st.text()), NUMBERS))
-def test_any_label_and_number_is_read_as_it_was(values):
+def test_labels_and_values_round_trip(values):
     samples = [
         sample
-        for family in read(metric("m", "It is.", values, "a", "b"))
+        for family in read(metric("m", "Help text.", values, "a", "b"))
         for sample in family.samples
     ]
     assert [(each.labels["a"], each.labels["b"]) for each in samples] == [*values]
@@ -31,29 +31,29 @@ def test_any_label_and_number_is_read_as_it_was(values):
 
 
 @pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
-def test_what_is_no_finite_number_is_read(value):
-    (family,) = read(metric("m", "It is.", value))
+def test_non_finite_values_round_trip(value):
+    (family,) = read(metric("m", "Help text.", value))
     assert family.samples[0].value == pytest.approx(value, nan_ok=True)
 
 
-def test_a_histogram_has_buckets_a_count_and_a_sum():
+def test_histogram_has_buckets_count_and_sum():
     times = Histogram()
     for nanoseconds in (1, 10**9, 10**12):
         times.add(nanoseconds)
-    (family,) = read(metric("m_seconds", "It took.", times))
+    (family,) = read(metric("m_seconds", "Help text.", times))
     found = {(each.name, each.labels.get("le")): each.value for each in family.samples}
     assert family.type == "histogram"
     assert found["m_seconds_bucket", "+Inf"] == found["m_seconds_count", None] == 3
     assert found["m_seconds_sum", None] == pytest.approx(1001.000000001)
 
 
-def test_a_process_is_told_of_as_by_other_programs():
-    ours, theirs = read(*process()), [*ProcessCollector(registry=None).collect()]
+def test_process_metrics_match_prometheus_client():
+    ours, theirs = read(*process_metrics()), [*ProcessCollector(registry=None).collect()]
     assert [(each.name, each.type) for each in ours] == [(each.name, each.type) for each in theirs]
     for mine, other in zip(ours, theirs, strict=True):
         assert mine.samples[0].value == pytest.approx(other.samples[0].value, rel=0.05, abs=0.1)
 
 
-def test_a_counter_says_that_it_is_one():
-    lines = text_format([metric("m_total", "It is.", 3)]).decode().splitlines()
-    assert lines == ["# HELP m_total It is.", "# TYPE m_total counter", "m_total 3"]
+def test_name_ending_in_total_is_exported_as_counter():
+    lines = text_format([metric("m_total", "Help text.", 3)]).decode().splitlines()
+    assert lines == ["# HELP m_total Help text.", "# TYPE m_total counter", "m_total 3"]

@@ -1,4 +1,4 @@
-"""Requests as clients really send them, byte for byte."""
+"""Byte-level tests of HTTP/1.1 parsing, with the kinds of requests that real clients send."""
 
 import socket
 from contextlib import suppress
@@ -13,18 +13,18 @@ UPGRADE = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings
 CHUNKED = "Transfer-Encoding: chunked\r\n"
 
 
-def said_to(place, *parts):
-    """What an agent answers to these parts of a request, until it closes the connection."""
-    host, port = place.split(":")
-    said = b""
+def exchange(address, *parts):
+    """Send `parts` one by one, and return all output until the agent closes the connection."""
+    host, port = address.split(":")
+    output = b""
     connected = socket.create_connection((host, int(port)), timeout=20)
     with connected as connection, suppress(ConnectionError):
         for part in parts:
             connection.sendall(part.encode("latin-1"))
         connection.shutdown(socket.SHUT_WR)
         while more := connection.recv(65536):
-            said += more
-    return said.decode("latin-1")
+            output += more
+    return output.decode("latin-1")
 
 
 def put(head, body, value="a"):
@@ -36,7 +36,7 @@ INNER = f"PUT /v1/registers/inner HTTP/1.1\r\n{HOST}Content-Length: 1\r\n\r\n1"
 
 
 @pytest.mark.parametrize(
-    ("parts", "statuses", "ends"),
+    ("parts", "statuses", "expected_tail"),
     [
         ([put("Content-Length: 5\r\n", '"one"') + GET], [200, 200], '{"value":"one"}'),
         ([put(f"Content-Length: 5\r\n{UPGRADE}", '"two"') + GET], [200, 200], '{"value":"two"}'),
@@ -49,14 +49,18 @@ INNER = f"PUT /v1/registers/inner HTTP/1.1\r\n{HOST}Content-Length: 1\r\n\r\n1"
         ([put(f"Content-Length: {len(INNER)}\r\n{UPGRADE}", INNER)], [400], "JSON"),
         ([put(CHUNKED, '3\r\n"x"\r\n0\r\nOrigin: http://evil.example\r\n\r\n')], [200], '"x"}'),
         ([put(CHUNKED, "zz\r\n")], [], ""),
-        ([put("Transfer-Encoding: gzip, chunked\r\n", "0\r\n\r\n")], [400], "no other encoding"),
+        (
+            [put("Transfer-Encoding: gzip, chunked\r\n", "0\r\n\r\n")],
+            [400],
+            "only supported Transfer-Encoding is chunked",
+        ),
         ([put("Expect: 100-continue\r\nContent-Length: 3\r\n", '"y"') + GET], [200, 200], '"y"}'),
         ([put("Expect: 100-continue\r\nContent-Length: 3\r\n", ""), '"z"'], [200], '"z"}'),
         (["GET /healthz HTTP/1.1\nHost: localhost\n\n"], [200], ""),
         (["GET /healthz HTTP/1.1\n", "Host: localhost\n", "\n"], [200], ""),
         (["GET /healthz HTTP/1.0\n\n"], [200], ""),
         ([f"get /healthz HTTP/1.1\r\n{HOST}\r\n{GET}"], [405, 200], ""),
-        ([f"BREW /coffee HTTP/1.1\r\n{HOST}\r\n"], [404], "BREW /coffee: there is no such path"),
+        ([f"BREW /coffee HTTP/1.1\r\n{HOST}\r\n"], [404], "BREW /coffee: no such path"),
         (["GET /healthz HTTP/1.1\r\n\r\n"], [400], "Host"),
         ([f"GET /{'x' * 70_000} HTTP/1.1\r\n{HOST}\r\n"], [431], "65536 bytes"),
         ([f"CONNECT a:1 HTTP/1.1\r\n{HOST}\r\n"], [404], "no such path"),
@@ -64,11 +68,11 @@ INNER = f"PUT /v1/registers/inner HTTP/1.1\r\n{HOST}Content-Length: 1\r\n\r\n1"
     ],
     ids=range(19),
 )
-async def test_a_request_is_answered(parts, statuses, ends):
-    async with served() as place:
-        said = await trio.to_thread.run_sync(said_to, place, *parts)
-        inner = await trio.to_thread.run_sync(said_to, place, GET.replace("/a", "/inner"))
-    answers = said.replace("HTTP/1.1 100 Continue\r\n\r\n", "").split("HTTP/1.1 ")[1:]
-    assert [int(answer[:3]) for answer in answers] == statuses, said
-    assert ends in said[-200:]
-    assert inner.endswith('{"value":null}'), "no body is taken for a request"
+async def test_raw_request_gets_expected_responses(parts, statuses, expected_tail):
+    async with served() as address:
+        output = await trio.to_thread.run_sync(exchange, address, *parts)
+        inner = await trio.to_thread.run_sync(exchange, address, GET.replace("/a", "/inner"))
+    responses = output.replace("HTTP/1.1 100 Continue\r\n\r\n", "").split("HTTP/1.1 ")[1:]
+    assert [int(response[:3]) for response in responses] == statuses, output
+    assert expected_tail in output[-200:]
+    assert inner.endswith('{"value":null}'), "a body must never be parsed as a request"

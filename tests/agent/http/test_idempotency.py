@@ -1,4 +1,4 @@
-"""Requests that come again, with an ``Idempotency-Key``."""
+"""Tests for retries of requests that have an ``Idempotency-Key``."""
 
 import json
 from collections.abc import AsyncIterator
@@ -9,60 +9,61 @@ import trio
 from starlette.requests import Request
 
 from coterie.agent.http.requests import idempotency
-from coterie.agent.http.requests.idempotency import CarriedOut
+from coterie.agent.http.requests.idempotency import IdempotencyCache
 from coterie.agent.http.requests.problems import Problem
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Config, Node
-from tests.agent.http.requests import ask, refused, value
+from tests.agent.http.requests import ask, assert_problem, request_value
 from tests.node.waiting import until
 
 ORDER = {"Idempotency-Key": "order-17"}
 
 
-def test_a_write_that_is_repeated_after_a_503_counts_once(diskless: Agent) -> None:
+def test_write_retried_after_503_is_applied_once(diskless: Agent) -> None:
     target = "/v1/counters/orders?acks=2&timeout=50ms"
     for _ in range(3):
-        answer = ask(diskless, "POST", target, '{"increment": 1}', ORDER)
-        assert refused(answer, 503)["reached"] == 1
-    assert value(diskless, "GET", "/v1/counters/orders") == 1
-    value(diskless, "POST", "/v1/counters/orders", '{"increment": 1}')
+        response = ask(diskless, "POST", target, '{"increment": 1}', ORDER)
+        assert assert_problem(response, 503)["reached"] == 1
+    assert request_value(diskless, "GET", "/v1/counters/orders") == 1
+    request_value(diskless, "POST", "/v1/counters/orders", '{"increment": 1}')
     held = ask(diskless, "POST", "/v1/counters/orders?acks=1", '{"increment": 1}', ORDER)
-    assert held[::2] == (200, {"value": 1}), "the answer to that request, not the present value"
+    assert held[::2] == (200, {"value": 1}), "expected the cached response, not the current value"
 
 
-def test_a_key_is_for_one_request(agent: Agent) -> None:
+def test_key_reused_for_different_request_returns_422(agent: Agent) -> None:
     key = {"Idempotency-Key": "one"}
     assert ask(agent, "POST", "/v1/counters/one", '{"increment": 1}', key)[0] == 200
-    refused(ask(agent, "POST", "/v1/counters/one", '{"increment": 2}', key), 422)
-    refused(ask(agent, "POST", "/v1/counters/two", '{"increment": 1}', key), 422)
-    assert value(agent, "GET", "/v1/counters/one") == 1
-    assert value(agent, "GET", "/v1/counters/two") == 0
+    assert_problem(ask(agent, "POST", "/v1/counters/one", '{"increment": 2}', key), 422)
+    assert_problem(ask(agent, "POST", "/v1/counters/two", '{"increment": 1}', key), 422)
+    assert request_value(agent, "GET", "/v1/counters/one") == 1
+    assert request_value(agent, "GET", "/v1/counters/two") == 0
 
 
-def test_a_refused_request_may_come_again_with_its_key(agent: Agent) -> None:
+def test_rejected_request_can_be_retried_with_same_key(agent: Agent) -> None:
     key = {"Idempotency-Key": "refused"}
-    refused(ask(agent, "DELETE", "/v1/sets/again/x", None, key), 404)
-    value(agent, "PUT", "/v1/sets/again/x")
-    for _ in range(2):  # the second finds nothing to remove, and has the answer of the first
+    assert_problem(ask(agent, "DELETE", "/v1/sets/again/x", None, key), 404)
+    request_value(agent, "PUT", "/v1/sets/again/x")
+    # The retry has nothing left to remove, but gets the original response instead of a 404.
+    for _ in range(2):
         assert ask(agent, "DELETE", "/v1/sets/again/x", None, key)[::2] == (200, {"value": []})
 
 
-def test_the_answer_is_given_again_however_long_it_was(agent: Agent) -> None:
+def test_retry_gets_same_response_even_if_large(agent: Agent) -> None:
     key, text = {"Idempotency-Key": "long"}, json.dumps("x" * 10_000)
     first = ask(agent, "PUT", "/v1/maps/long/key", text, key)
-    value(agent, "PUT", "/v1/maps/long/key", "1")
+    request_value(agent, "PUT", "/v1/maps/long/key", "1")
     assert ask(agent, "PUT", "/v1/maps/long/key", text, key) == first
-    assert value(agent, "GET", "/v1/maps/long/key") == 1
+    assert request_value(agent, "GET", "/v1/maps/long/key") == 1
 
 
-def test_a_write_counts_once_also_after_the_agent_was_killed(agent: Agent) -> None:
+def test_retry_after_agent_crash_is_not_applied_again(agent: Agent) -> None:
     key, target = {"Idempotency-Key": "killed"}, "/v1/counters/killed?acks=1"
     first = ask(agent, "POST", target, '{"increment": 1}', key)
     agent.kill()
     agent.start(join=[])
     until(agent.is_ready)
     assert ask(agent, "POST", target, '{"increment": 1}', key) == first
-    assert value(agent, "GET", "/v1/counters/killed") == 1
+    assert request_value(agent, "GET", "/v1/counters/killed") == 1
 
 
 @pytest.fixture
@@ -79,67 +80,67 @@ def request(key: str) -> Request:
     return Request({"type": "http", "method": "POST", "path": "/", "headers": headers}, receive)
 
 
-async def test_a_request_that_comes_while_the_first_still_runs_is_a_conflict(node: Node) -> None:
-    carried_out, done = CarriedOut(node), trio.Event()
+async def test_retry_during_original_request_returns_409(node: Node) -> None:
+    idempotency_cache, done = IdempotencyCache(node), trio.Event()
 
-    async def act() -> None:
+    async def execute() -> None:
         await done.wait()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(carried_out.once, request("k"), act)
+        nursery.start_soon(idempotency_cache.execute_once, request("k"), execute)
         await trio.testing.wait_all_tasks_blocked()
         with pytest.raises(Problem) as caught:
-            await carried_out.once(request("k"), act)
+            await idempotency_cache.execute_once(request("k"), execute)
         assert caught.value.status == 409
         done.set()
 
 
-async def test_the_oldest_requests_are_forgotten(
+async def test_oldest_and_expired_records_are_evicted(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(idempotency, "REQUESTS_MAX", 3)
-    carried_out, acts = CarriedOut(node), []
+    monkeypatch.setattr(idempotency, "MAX_RECORDS", 3)
+    idempotency_cache, executed = IdempotencyCache(node), []
 
-    async def ask(key: str) -> int:
-        async def act() -> dict[str, int]:
-            acts.append(key)
-            return {"value": len(acts)}
+    async def submit(key: str) -> int:
+        async def execute() -> dict[str, int]:
+            executed.append(key)
+            return {"value": len(executed)}
 
-        content = await carried_out.once(request(key), act)
+        content = await idempotency_cache.execute_once(request(key), execute)
         assert content is not None
         return int(content["value"])
 
-    assert [await ask(key) for key in "abcabc"] == [1, 2, 3, 1, 2, 3]
-    assert [await ask(key) for key in "dbca"] == [4, 2, 3, 5]
-    monkeypatch.setattr(idempotency, "REMEMBERED_SECONDS", -1.0)
-    assert [await ask(key) for key in "aa"] == [6, 7]
+    assert [await submit(key) for key in "abcabc"] == [1, 2, 3, 1, 2, 3]
+    assert [await submit(key) for key in "dbca"] == [4, 2, 3, 5]
+    monkeypatch.setattr(idempotency, "RECORD_TTL_SECONDS", -1.0)
+    assert [await submit(key) for key in "aa"] == [6, 7]
 
 
-def test_a_write_counts_once_at_every_agent_that_the_first_one_reached(agents: list[Agent]) -> None:
+def test_retry_at_different_agent_is_not_applied_again(agents: list[Agent]) -> None:
     key = {"Idempotency-Key": "everywhere"}
     first = ask(agents[0], "POST", "/v1/counters/everywhere?acks=all", '{"increment": 1}', key)
     assert first[::2] == (200, {"value": 1})
     for agent in agents[1:]:
         again = ask(agent, "POST", "/v1/counters/everywhere", '{"increment": 1}', key)
         assert again[::2] == first[::2]
-        refused(ask(agent, "POST", "/v1/counters/everywhere", '{"increment": 2}', key), 422)
-    assert {value(agent, "GET", "/v1/counters/everywhere") for agent in agents} == {1}
+        assert_problem(ask(agent, "POST", "/v1/counters/everywhere", '{"increment": 2}', key), 422)
+    assert {request_value(agent, "GET", "/v1/counters/everywhere") for agent in agents} == {1}
     names = ask(agents[0], "GET", "/v1/names")[2]["names"]
     assert not [name for name in names if "coterie" in name]
 
 
-def test_another_key_in_the_query_is_another_request(agent: Agent) -> None:
+def test_key_parameter_is_part_of_fingerprint_but_acks_is_not(agent: Agent) -> None:
     key = {"Idempotency-Key": "query"}
     assert ask(agent, "PUT", "/v1/maps/queried?key=a", "1", key)[0] == 200
-    refused(ask(agent, "PUT", "/v1/maps/queried?key=b", "1", key), 422)
+    assert_problem(ask(agent, "PUT", "/v1/maps/queried?key=b", "1", key), 422)
     assert ask(agent, "PUT", "/v1/maps/queried?key=a&acks=1", "1", key)[0] == 200
 
 
-def test_a_record_of_a_request_does_not_outlive_its_value(agent: Agent) -> None:
+def test_record_does_not_retain_erased_value(agent: Agent) -> None:
     key = {"Idempotency-Key": "private"}
     for _ in range(2):
-        answer = ask(agent, "PUT", "/v1/maps/people/ann", '"a private matter"', key)
-        assert answer[::2] == (200, {"value": "a private matter"})
+        response = ask(agent, "PUT", "/v1/maps/people/ann", '"a private matter"', key)
+        assert response[::2] == (200, {"value": "a private matter"})
     assert ask(agent, "POST", "/v1/erase", '{"name": "people"}')[2]["complete"]
     files = [path for path in agent.directory.rglob("state*") if path.is_file()]
     assert files
@@ -147,7 +148,7 @@ def test_a_record_of_a_request_does_not_outlive_its_value(agent: Agent) -> None:
 
 
 @pytest.mark.parametrize("query", ["key=%C3%BC", "key=x&more=%FF"])
-def test_a_request_with_a_key_may_have_any_text_in_its_query(agent, query):
+def test_idempotent_request_accepts_non_ascii_query(agent, query):
     for _ in range(2):
-        answer = ask(agent, "PUT", f"/v1/maps/texts?{query}", "1", {"Idempotency-Key": query})
-        assert answer[::2] == (200, {"value": 1})
+        response = ask(agent, "PUT", f"/v1/maps/texts?{query}", "1", {"Idempotency-Key": query})
+        assert response[::2] == (200, {"value": 1})

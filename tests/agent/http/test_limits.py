@@ -1,4 +1,4 @@
-"""Limits over HTTP."""
+"""Tests for the rate limit routes."""
 
 import json
 import time
@@ -9,13 +9,13 @@ from starlette.requests import Request
 
 from coterie import Node
 from coterie.agent.http.coordination import LimitRoutes
-from tests.agent.http.requests import ask, refused
+from tests.agent.http.requests import ask, assert_problem
 from tests.agent.http.test_coordination import ok
 from tests.node.test_node import config
 from tests.node.waiting import until
 
 
-def test_agents_count_together(agents):
+def test_agents_share_rate_limit_counts(agents):
     one, two = agents
     target = "/v1/limits/login/ann%2F1?rate=3&per=24h"
     assert [ok(one, "POST", target)["admitted"] for _ in range(2)] == [True, True]
@@ -28,22 +28,28 @@ def test_agents_count_together(agents):
     assert ok(one, "POST", "/v1/limits/login/?rate=3&per=24h")["remaining"] == 2
 
 
-ENOUGH = "rate=3&per=60"
+VALID_LIMIT = "rate=3&per=60"
 
 
 @pytest.mark.parametrize(
     "query",
     [
         *("", "rate=3", "per=60", "rate=3&per=soon", "rate=three&per=60", "rate=0&per=60"),
-        *("rate=3&per=1ms", f"{ENOUGH}&n=-1", f"{ENOUGH}&n=0", f"{ENOUGH}&exact=yes"),
-        f"{ENOUGH}&exact=true",  # these agents do not expect members by name
+        *(
+            "rate=3&per=1ms",
+            f"{VALID_LIMIT}&n=-1",
+            f"{VALID_LIMIT}&n=0",
+            f"{VALID_LIMIT}&exact=yes",
+        ),
+        # Exact limits require named expected members, which these agents do not have.
+        f"{VALID_LIMIT}&exact=true",
     ],
 )
-def test_what_is_no_limit_is_refused(agents, query):
-    refused(ask(agents[0], "POST", f"/v1/limits/login/ann?{query}"), 400)
+def test_invalid_limit_parameters_return_400(agents, query):
+    assert_problem(ask(agents[0], "POST", f"/v1/limits/login/ann?{query}"), 400)
 
 
-async def test_an_exact_limit_waits_for_others():
+async def test_exact_limit_eventually_admits_hit():
     async with Node(config("only", expected=["only"])) as node:
         query = {"path_params": {"name": "calls", "key": ""}, "headers": [], "type": "http"}
         query["query_string"] = b"rate=2&per=1s&exact=true&timeout=1s"
@@ -52,6 +58,6 @@ async def test_an_exact_limit_waits_for_others():
             return json.loads((await LimitRoutes(node).hit(Request(query))).body)
 
         with trio.fail_after(30):
-            while not (said := await hit())["admitted"]:
-                assert said["remaining"] in (0, 1, 2)
-            assert said["remaining"] == 1
+            while not (result := await hit())["admitted"]:
+                assert result["remaining"] in (0, 1, 2)
+            assert result["remaining"] == 1

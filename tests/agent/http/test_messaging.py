@@ -1,4 +1,4 @@
-"""Broadcasts, queries and streams of real agents, over HTTP and through the command."""
+"""Tests for broadcasts, queries and event streams of real agents, over HTTP and the CLI."""
 
 from __future__ import annotations
 
@@ -18,15 +18,18 @@ from coterie.cli.demo.cluster import Agent
 from coterie.cli.subcommands.messaging import condition, words
 
 
-def coterie(agent: Agent, *words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "coterie", words[0], "--agent", agent.http, *words[1:]]
+def coterie(agent: Agent, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "coterie", arguments[0], "--agent", agent.http, *arguments[1:]]
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
 
 
 @contextmanager
-def streamed(verb: str, agent: Agent, *options: str) -> Iterator[Iterator[str]]:
-    """The lines of `coterie monitor`, say, which is there when its first line came."""
-    command = [sys.executable, "-u", "-m", "coterie", verb, "--agent", agent.http]
+def streamed(subcommand: str, agent: Agent, *options: str) -> Iterator[Iterator[str]]:
+    """Run a streaming subcommand such as `monitor`, and yield its output lines.
+
+    The subscription is known to be active only after the first line has arrived.
+    """
+    command = [sys.executable, "-u", "-m", "coterie", subcommand, "--agent", agent.http]
     with subprocess.Popen([*command, *options], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
@@ -36,13 +39,13 @@ def streamed(verb: str, agent: Agent, *options: str) -> Iterator[Iterator[str]]:
 
 
 @contextmanager
-def repeated(tell: Callable[[], None]) -> Iterator[None]:
-    """Tell something again and again, for whoever begins to listen meanwhile."""
+def repeated(send: Callable[[], None]) -> Iterator[None]:
+    """Call `send` repeatedly in a thread, so that a late subscriber still gets events."""
     done = threading.Event()
 
     def run() -> None:
         while not done.wait(0.1):
-            tell()
+            send()
 
     thread = threading.Thread(target=run)
     thread.start()
@@ -57,14 +60,14 @@ def post(agent: Agent, path: str, **body: Any) -> dict[str, Any]:
     return agent.client.request("POST", "v1", path, body=json.dumps(body))
 
 
-def test_a_broadcast_is_streamed_by_all_agents(agents: list[Agent]) -> None:
+def test_broadcast_is_streamed_by_remote_agent(agents: list[Agent]) -> None:
     one, two = agents
 
-    def tell() -> None:
+    def send() -> None:
         post(one, "broadcast", topic="other", payload=0)
         post(one, "broadcast", topic="deploy", payload={"version": 7})
 
-    with Client(two.http) as agent, repeated(tell):
+    with Client(two.http) as agent, repeated(send):
         found = next(agent.stream("v1", "broadcasts", topic="deploy"))
     assert found.pop("sequence") >= 2
     assert found == {
@@ -94,7 +97,7 @@ def test_a_broadcast_is_streamed_by_all_agents(agents: list[Agent]) -> None:
         ("query", {"topic": "t", "where": {"tags": {"role": 1}}}),
     ],
 )
-def test_what_cannot_be_meant_is_a_problem(
+def test_invalid_broadcast_or_query_returns_400(
     agents: list[Agent], path: str, body: dict[str, Any]
 ) -> None:
     with pytest.raises(AgentProblemError) as caught:
@@ -102,17 +105,17 @@ def test_what_cannot_be_meant_is_a_problem(
     assert caught.value.status == 400
 
 
-def test_a_query_that_nobody_answers_is_over_at_once(agents: list[Agent]) -> None:
+def test_query_without_responders_returns_immediately(agents: list[Agent]) -> None:
     assert post(agents[0], "query", topic="load", timeout=60) == {"answers": [], "silent": []}
     done = coterie(agents[0], "query", "load", "--where", "role=web", "--node", "one")
     assert (done.returncode, done.stdout, done.stderr) == (1, "NAME  ANSWER\n", "")
 
 
-def test_events_are_those_of_members_and_no_others(agents: list[Agent]) -> None:
+def test_events_command_streams_only_membership_events(agents: list[Agent]) -> None:
     one, two = agents
     changes = itertools.count()
 
-    def tell() -> None:
+    def send() -> None:
         post(one, "broadcast", topic="deploy")
         body = json.dumps({"changed": str(next(changes))})
         one.client.request("PUT", "v1", "tags", body=body)
@@ -120,7 +123,7 @@ def test_events_are_those_of_members_and_no_others(agents: list[Agent]) -> None:
     with (
         streamed("events", two) as text,
         streamed("events", two, "-o", "json") as lines,
-        repeated(tell),
+        repeated(send),
     ):
         assert next(text) == f"MemberUpdated one {one.gossip}\n"
         found: list[dict[str, Any]] = [json.loads(next(lines)) for _ in range(3)]
@@ -131,20 +134,20 @@ def test_events_are_those_of_members_and_no_others(agents: list[Agent]) -> None:
     assert first < last
 
 
-def test_the_monitor_shows_members_the_log_and_events(agents: list[Agent]) -> None:
+def test_monitor_streams_membership_events_logs_and_broadcasts(agents: list[Agent]) -> None:
     one, two = agents
 
-    def tell() -> None:
+    def send() -> None:
         sent = coterie(one, "event", "deploy", '{"v": 1}', "--json")
         assert (sent.returncode, sent.stdout, sent.stderr) == (0, "", "")
 
-    def trick() -> None:
+    def send_control_characters() -> None:
         post(one, "broadcast", topic="deploy\n\x1b[2J", payload="\x9b2J")
 
-    with streamed("monitor", two) as text, repeated(trick):
+    with streamed("monitor", two) as text, repeated(send_control_characters):
         assert next(text) == 'event deploy\\n\\x1b[2J from one: "\\x9b2J"\n'
     with streamed("monitor", two, "-o", "json") as lines:
-        with repeated(tell):
+        with repeated(send):
             seen: list[dict[str, Any]] = [json.loads(next(lines))]
         assert (seen[0]["kind"], seen[0]["payload"]) == ("event", {"v": 1})
         one.kill()
@@ -154,19 +157,19 @@ def test_the_monitor_shows_members_the_log_and_events(agents: list[Agent]) -> No
     assert (member["event"], member["member"]["name"]) == ("MemberSuspected", "one")
 
 
-def test_the_words_of_the_monitor() -> None:
+def test_monitor_formats_each_event_kind_as_text() -> None:
     address = {"name": "one", "address": "127.0.0.1:1"}
     assert words({"kind": "member", "event": "MemberFailed", "member": address}) == (
         "MemberFailed one 127.0.0.1:1"
     )
-    told = {"kind": "event", "topic": "t", "origin": "one", "payload": "x", "sequence": 1}
-    assert words(told) == 'event t from one: "x"'
+    event = {"kind": "event", "topic": "t", "origin": "one", "payload": "x", "sequence": 1}
+    assert words(event) == 'event t from one: "x"'
     assert words({"kind": "lost", "origin": "one", "missed": 3}) == "3 events of one are lost"
     assert words({"kind": "lagged", "missed": 3}) == "3 lines were left out: too many at once"
     assert words({"kind": "log", "level": "INFO", "message": "left"}) == "INFO left"
 
 
-def test_conditions_as_they_are_typed() -> None:
+def test_tag_conditions_are_parsed() -> None:
     assert condition("role=web=1") == ("tags", "role", "web=1")
     assert condition("role~web*") == ("patterns", "role", "web*")
     for text in ("role", "=web", "~", ""):

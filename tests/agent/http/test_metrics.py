@@ -1,4 +1,4 @@
-"""The metrics of an agent: those that the page lists, and no others."""
+"""Tests for the agent's metrics, including their agreement with `docs/metrics.md`."""
 
 import re
 import time
@@ -7,7 +7,13 @@ from urllib.request import urlopen
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie.agent.http.metrics import DROPS, MEDIA_TYPE, MISSING_MAX, metrics, text_format
+from coterie.agent.http.metrics import (
+    DROP_REASONS,
+    MAX_MISSING_MEMBERS,
+    MEDIA_TYPE,
+    metrics,
+    text_format,
+)
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Node
 from tests.agent.http.requests import ask
@@ -17,31 +23,31 @@ ROOT = Path(__file__).parents[3]
 
 
 def families(text):
-    """Each metric by its name, with `_total` where Prometheus has it."""
+    """Parse `text` into metric families by name, restoring the `_total` suffix of counters."""
     found = text_string_to_metric_families(text)
     return {each.name + "_total" * (each.type == "counter"): each for each in found}
 
 
-def told(node, requests=None):
-    """The metrics of a node by name."""
+def scrape(node, requests=None):
+    """Return the metric families of `node` by name."""
     found = metrics(node, requests or {}, expiry=time.time() + 60)
     return families(text_format(found).decode())
 
 
 def sample(family, **labels):
-    """The value with these labels; a `KeyError` when there is none."""
+    """Return the value of the sample with `labels`, or raise `KeyError`."""
     return {tuple(sorted(s.labels.items())): s.value for s in family.samples}[
         tuple(sorted(labels.items()))
     ]
 
 
-async def test_the_page_lists_what_is_told(tmp_path):
+async def test_documentation_lists_exactly_the_exported_metrics(tmp_path):
     limits = {"memory_limit": "1 MiB", "disk_limit": "2 MiB", "data_dir": tmp_path}
     async with Node(config("solo", **limits)) as node:
         node.map("m")["k"] = "v"
         await node.sync(acks=1, timeout=10)
         requests = {("GET", "/healthz", "200"): 7}
-        found = told(node, requests)
+        found = scrape(node, requests)
     assert sample(found["coterie_store_limit_bytes"]) == 2**20
     assert sample(found["coterie_disk_limit_bytes"]) == 2**21
     assert sample(found["coterie_disk_commit_seconds"], le="+Inf") > 0
@@ -61,33 +67,33 @@ async def test_the_page_lists_what_is_told(tmp_path):
         assert used or not labels or not found[name].samples, name
 
 
-async def test_names_are_told_as_they_are_and_not_all_of_them():
+async def test_member_labels_are_escaped_and_limited():
     awkward = 'a "b" \\c\\n'
-    missing = [f"gone-{number:02}" for number in range(MISSING_MAX + 1)]
+    missing = [f"gone-{number:02}" for number in range(MAX_MISSING_MEMBERS + 1)]
     async with Node(config(awkward, expected=[awkward, *missing])) as node:
-        found = told(node)
+        found = scrape(node)
         assert sample(found["coterie_member_info"], member=awkward) == 1
         named = [each.labels["member"] for each in found["coterie_missing_member"].samples]
-        assert named == missing[:MISSING_MAX]
-        assert sample(found["coterie_expected_members"]) == MISSING_MAX + 2
+        assert named == missing[:MAX_MISSING_MEMBERS]
+        assert sample(found["coterie_expected_members"]) == MAX_MISSING_MEMBERS + 2
         assert sample(found["coterie_present_members"]) == 1
 
 
-def test_every_reason_for_a_drop_is_told_from_the_start():
+def test_drop_reasons_match_gossip_source():
     source = "".join(file.read_text("utf-8") for file in (ROOT / "gossip").rglob("*.py"))
-    assert {*re.findall(r'(?:Dropped\(|_drops\[)"([^"]+)"', source)} == {*DROPS}
+    assert {*re.findall(r'(?:Dropped\(|_drops\[)"([^"]+)"', source)} == {*DROP_REASONS}
 
 
-async def test_what_a_member_does_is_counted():
+async def test_member_activity_is_counted():
     async with Node(config("one")) as one, Node(config("two", join=[str(one.address)])) as two:
         await until(lambda: one.readiness.ready and two.readiness.ready)
-        before = told(one)
+        before = scrape(one)
         two.answer("load", lambda _: 3)
         assert len([answer async for answer in await one.query("load")]) == 1
         two.counter("c").increment()
         await two.sync(acks="all", timeout=10)
-        await until(lambda: sample(told(one)["coterie_converged"]) == 1)
-        after, others = told(one), told(two)
+        await until(lambda: sample(scrape(one)["coterie_converged"]) == 1)
+        after, others = scrape(one), scrape(two)
     assert sample(after["coterie_queries_sent_total"]) == 1
     assert sample(after["coterie_query_answers_total"]) == 1
     assert sample(others["coterie_queries_received_total"]) == 1
@@ -103,9 +109,9 @@ def test_requests_are_counted_by_route(agent: Agent) -> None:
         ask(agent, "GET", target)
     ask(agent, "PATCH", "/v1/tags")
     ask(agent, "GET", "/healthz", headers={"Host": "evil.example"})
-    with urlopen(f"{agent.http}/metrics", timeout=10) as answer:
-        assert answer.headers["content-type"] == MEDIA_TYPE
-        family = families(answer.read().decode())["coterie_http_requests_total"]
+    with urlopen(f"{agent.http}/metrics", timeout=10) as response:
+        assert response.headers["content-type"] == MEDIA_TYPE
+        family = families(response.read().decode())["coterie_http_requests_total"]
     assert sample(family, method="GET", route="/v1/maps/{name}/{key}", code="404") == 2
     assert sample(family, method="GET", route="other", code="404") == 1
     assert sample(family, method="other", route="/v1/tags", code="405") == 1

@@ -1,4 +1,4 @@
-"""The description of the interface, and whether the agent keeps to it."""
+"""Checks that the OpenAPI document is complete and that the agent conforms to it."""
 
 import os
 import subprocess
@@ -13,30 +13,33 @@ from tests.agent.http.served import served
 
 TYPES = "counters|gcounters|bounded|flags|registers|mvregisters|sets|maps|ormaps"
 
-ENDLESS = "/v1/(leave|events|monitor|broadcasts|watch|query|erase|members/(join|expel)|dashboard)"
-"""What ends the agent or its cluster, or answers for long."""
+EXCLUDED_PATHS = (
+    "/v1/(leave|events|monitor|broadcasts|watch|query|erase|members/(join|expel)|dashboard)"
+)
+"""Routes that stop the agent, disrupt its cluster or take a long time to respond."""
 
 
-async def test_the_description_has_every_route(monkeypatch):
+async def test_document_describes_every_route(monkeypatch):
     known = []
     routing = application.Routing
     monkeypatch.setattr(
         application, "Routing", lambda routes: routing(known.extend(routes) or known)
     )
-    async with served() as place:
-        agent = type("Agent", (), {"http": f"http://{place}"})
+    async with served() as address:
+        agent = type("Agent", (), {"http": f"http://{address}"})
         status, _, document = await trio.to_thread.run_sync(ask, agent, "GET", "/openapi.json")
     assert status == 200
     operations = {
         (path, method) for path, methods in document["paths"].items() for method in methods
     }
-    answered = {
+    routed = {
         (route.path_format, method.lower())
         for route in known
         for method in route.methods - {"HEAD"}
-        if not route.path.startswith(("/coterie.", "/grpc."))  # these have .proto files
+        # gRPC methods are described by their .proto files instead.
+        if not route.path.startswith(("/coterie.", "/grpc."))
     }
-    assert operations == answered
+    assert operations == routed
     ids = [each["operationId"] for path in document["paths"].values() for each in path.values()]
     assert len(set(ids)) == len(ids)
     assert all(each["summary"] for path in document["paths"].values() for each in path.values())
@@ -46,8 +49,8 @@ async def test_the_description_has_every_route(monkeypatch):
             assert kind != "*/*" or path == "/dashboard/{file}", path
             assert content["schema"] or kind != "application/json", (method, path)
     members = document["paths"]["/v1/members"]["get"]["responses"]["200"]["content"]
-    of_one = members["application/json"]["schema"]["properties"]["members"]["items"]
-    assert of_one == {"$ref": "#/components/schemas/Member"}
+    item_schema = members["application/json"]["schema"]["properties"]["members"]["items"]
+    assert item_schema == {"$ref": "#/components/schemas/Member"}
     assert "rtt" in document["components"]["schemas"]["Member"]["properties"]
 
 
@@ -58,8 +61,8 @@ async def test_the_description_has_every_route(monkeypatch):
         pytest.param(".", "coverage,fuzzing", marks=[pytest.mark.long, pytest.mark.timeout(1200)]),
     ],
 )
-def test_the_agent_keeps_to_its_description(agent, tmp_path, paths, phases):
-    """Answers as described, no error of its own, and nothing accepted that makes no sense."""
+def test_agent_conforms_to_openapi_document(agent, tmp_path, paths, phases):
+    """Schemathesis checks for conforming responses, server errors and accepted invalid input."""
     checks = (
         "not_a_server_error,status_code_conformance,content_type_conformance,"
         "response_schema_conformance,negative_data_rejection,unsupported_method,"
@@ -69,20 +72,21 @@ def test_the_agent_keeps_to_its_description(agent, tmp_path, paths, phases):
         f"run {agent.http}/openapi.json --phases {phases} --checks {checks} --seed 7"
         " --max-examples 20 --request-timeout 10 --no-color"
     )
-    # A write that too few members hold is a 503, after a time that is not the default here. Streams
-    # of changes have no end. Conditions are looked at before the body, so 412 may answer a bad one.
-    refusals = [400, 401, 403, 404, 405, 406, 409, 412, 415, 422, 428, 429, 503]
+    # A write with too few acks returns 503, and a short timeout keeps that fast. Watch streams
+    # never end, so they are disabled. Preconditions are evaluated before the body, so an invalid
+    # body can get a 412.
+    rejections = [400, 401, 403, 404, 405, 406, 409, 412, 415, 422, 428, 429, 503]
     config = f"""
         parameters = {{ "query.timeout" = "1ms", "query.watch" = "false" }}
         [checks]
         not_a_server_error.expected-statuses = ["2xx", "4xx", "503"]
-        negative_data_rejection.expected-statuses = {[*map(str, refusals)]}
+        negative_data_rejection.expected-statuses = {[*map(str, rejections)]}
     """
     (tmp_path / "schemathesis.toml").write_text(config)
     done = subprocess.run(
         [
             os.path.join(os.path.dirname(sys.executable), "schemathesis"), *line.split(),
-            "--include-path-regex", paths, "--exclude-path-regex", ENDLESS,
+            "--include-path-regex", paths, "--exclude-path-regex", EXCLUDED_PATHS,
         ],
         cwd=tmp_path, capture_output=True, text=True, check=False,
     )  # fmt: skip

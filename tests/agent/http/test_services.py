@@ -1,4 +1,4 @@
-"""Services over HTTP: what a client registers, and what all agents answer."""
+"""Tests for service registration and discovery across two agents."""
 
 import itertools
 import json
@@ -6,7 +6,7 @@ import json
 import pytest
 
 from coterie.agent.client import Client
-from tests.agent.http.requests import ask, refused
+from tests.agent.http.requests import ask, assert_problem
 from tests.node.waiting import until
 
 
@@ -18,7 +18,7 @@ def ok(agent, method, target, body=None):
 
 @pytest.fixture
 def clean(agents):
-    """The agents, which have no services again at the end."""
+    """Yield the agents, and deregister all their services afterward."""
     yield agents
     for agent in agents:
         for each in ok(agent, "GET", "/v1/services?own=true")["instances"]:
@@ -26,34 +26,38 @@ def clean(agents):
                 client.request("DELETE", "v1", "services", each["name"], each["id"])
 
 
-def test_a_service_is_registered_at_one_agent_and_found_at_the_other(clean):
+def test_registered_service_is_discovered_by_remote_agent(clean):
     one, two = clean
     target = "/v1/services/web%2Fapi/web:1%2Fa"
     body = {"port": 8080, "tags": ["v1"], "meta": {"a-b": "c"}, "check": {"ttl": "1h"}}
-    made = ok(one, "PUT", target, body)
-    assert (made["name"], made["id"], made["status"]) == ("web/api", "web:1/a", "critical")
-    until(lambda: ok(two, "GET", "/v1/services/web%2Fapi")["instances"] == [made])
+    registered = ok(one, "PUT", target, body)
+    assert (registered["name"], registered["id"], registered["status"]) == (
+        "web/api",
+        "web:1/a",
+        "critical",
+    )
+    until(lambda: ok(two, "GET", "/v1/services/web%2Fapi")["instances"] == [registered])
     report = f"{target}/checks/service:web:1%2Fa"
-    made = ok(one, "PUT", report, {"status": "passing", "output": "well"})
-    assert made["checks"][0]["output"] == "well"
+    registered = ok(one, "PUT", report, {"status": "passing", "output": "well"})
+    assert registered["checks"][0]["output"] == "well"
     healthy = "/v1/services/web%2Fapi?healthy=true&tag=v1"
-    until(lambda: ok(two, "GET", healthy)["instances"] == [made])
+    until(lambda: ok(two, "GET", healthy)["instances"] == [registered])
     summary = {"name": "web/api", "tags": ["v1"], "instances": 1, "healthy": 1}
     assert ok(two, "GET", "/v1/services")["services"] == [summary]
     assert ok(two, "GET", "/v1/services?own=true")["instances"] == []
-    (target_of,) = ok(two, "GET", "/v1/sd/prometheus")
-    assert target_of["targets"] == ["127.0.0.1:8080"]
-    assert target_of["labels"]["__meta_coterie_meta_a_b"] == "c"
-    assert target_of["labels"]["__meta_coterie_tags"] == ",v1,"
+    (sd_target,) = ok(two, "GET", "/v1/sd/prometheus")
+    assert sd_target["targets"] == ["127.0.0.1:8080"]
+    assert sd_target["labels"]["__meta_coterie_meta_a_b"] == "c"
+    assert sd_target["labels"]["__meta_coterie_tags"] == ",v1,"
     assert ok(two, "GET", "/v1/sd/prometheus?service=other") == []
-    assert refused(ask(two, "DELETE", target), 409)["member"] == "one"
-    refused(ask(two, "PUT", report, '{"status": "passing", "output": ""}'), 409)
+    assert assert_problem(ask(two, "DELETE", target), 409)["member"] == "one"
+    assert_problem(ask(two, "PUT", report, '{"status": "passing", "output": ""}'), 409)
     ok(one, "DELETE", target)
-    refused(ask(one, "DELETE", target), 404)
+    assert_problem(ask(one, "DELETE", target), 404)
     until(lambda: ok(two, "GET", "/v1/services")["services"] == [])
 
 
-def test_a_watch_begins_with_what_is_there(clean):
+def test_watch_starts_with_current_instances(clean):
     one, two = clean
     ok(one, "PUT", "/v1/services/web/web", {"port": 80})
     until(lambda: ok(two, "GET", "/v1/services/web")["instances"])
@@ -68,7 +72,7 @@ def test_a_watch_begins_with_what_is_there(clean):
 
 
 @pytest.mark.parametrize(
-    ("body", "status", "why"),
+    ("body", "status", "expected"),
     [
         ('{"port": "80"}', 400, "number"),
         ('{"prot": 80}', 400, "no option 'prot'"),
@@ -78,30 +82,39 @@ def test_a_watch_begins_with_what_is_there(clean):
         ('{"check": {"http": "file:///etc/passwd"}}', 400, "http://host"),
     ],
 )
-def test_what_cannot_be_registered_is_refused_and_changes_nothing(agents, body, status, why):
-    assert why in refused(ask(agents[0], "PUT", "/v1/services/web/web", body), status)["detail"]
+def test_invalid_registration_is_rejected_and_changes_nothing(agents, body, status, expected):
+    assert (
+        expected
+        in assert_problem(ask(agents[0], "PUT", "/v1/services/web/web", body), status)["detail"]
+    )
     assert ok(agents[0], "GET", "/v1/services?own=true")["instances"] == []
 
 
-def test_a_check_of_a_machine_is_told_by_all_agents_and_changed_at_its_own(clean):
+def test_host_check_is_visible_everywhere_but_writable_only_locally(clean):
     one, two = clean
     ok(one, "PUT", "/v1/services/web/web", {"port": 80})
-    made = ok(one, "PUT", "/v1/checks/disk%2Fa", {"ttl": "1h", "id": "other", "notes": "of /"})
-    assert (made["member"], made["id"], made["name"]) == ("one", "disk/a", "disk/a")
-    until(lambda: ok(two, "GET", "/v1/checks")["checks"] == [made])
+    registered = ok(
+        one, "PUT", "/v1/checks/disk%2Fa", {"ttl": "1h", "id": "other", "notes": "of /"}
+    )
+    assert (registered["member"], registered["id"], registered["name"]) == (
+        "one",
+        "disk/a",
+        "disk/a",
+    )
+    until(lambda: ok(two, "GET", "/v1/checks")["checks"] == [registered])
     until(lambda: ok(two, "GET", "/v1/services/web")["instances"][0]["status"] == "critical")
     report = {"status": "warning", "output": "91%"}
-    made = ok(one, "PUT", "/v1/checks/disk%2Fa/report", report)
-    assert (made["status"], made["output"]) == ("warning", "91%")
+    registered = ok(one, "PUT", "/v1/checks/disk%2Fa/report", report)
+    assert (registered["status"], registered["output"]) == ("warning", "91%")
     (instance,) = ok(one, "GET", "/v1/services/web?healthy=true")["instances"]
     assert [instance["status"], *instance["machine_checks"]] == [
         "warning",
-        {key: value for key, value in made.items() if key != "member"},
+        {key: value for key, value in registered.items() if key != "member"},
     ]
-    refused(ask(two, "PUT", "/v1/checks/disk%2Fa/report", json.dumps(report)), 404)
-    refused(ask(two, "DELETE", "/v1/checks/disk%2Fa"), 404)
-    refused(ask(one, "PUT", "/v1/checks/x", '{"command": "true"}'), 403)
-    refused(ask(one, "PUT", "/v1/checks/x", '{"ttl": "soon"}'), 400)
-    refused(ask(one, "PUT", "/v1/checks/x", "[]"), 400)
-    assert ok(one, "DELETE", "/v1/checks?name=disk%2Fa") == made
+    assert_problem(ask(two, "PUT", "/v1/checks/disk%2Fa/report", json.dumps(report)), 404)
+    assert_problem(ask(two, "DELETE", "/v1/checks/disk%2Fa"), 404)
+    assert_problem(ask(one, "PUT", "/v1/checks/x", '{"command": "true"}'), 403)
+    assert_problem(ask(one, "PUT", "/v1/checks/x", '{"ttl": "soon"}'), 400)
+    assert_problem(ask(one, "PUT", "/v1/checks/x", "[]"), 400)
+    assert ok(one, "DELETE", "/v1/checks?name=disk%2Fa") == registered
     until(lambda: ok(two, "GET", "/v1/checks")["checks"] == [])

@@ -1,4 +1,4 @@
-"""Sharded maps over HTTP."""
+"""Tests for the sharded map routes."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def test_entries_are_put_read_and_deleted(agent):
     assert absent.value.status == 404
 
 
-def test_a_map_is_read_page_by_page(agent):
+def test_map_is_read_page_by_page(agent):
     for number in range(25):
         agent.client.request("PUT", "v1", "sharded", "pages", f"k{number}", body=f"{number}")
     found, after, pages = {}, None, 0
@@ -33,12 +33,12 @@ def test_a_map_is_read_page_by_page(agent):
     assert (found, pages) == ({f"k{number}": number for number in range(25)}, 3)
 
 
-def test_conditions_are_refused(agent):
+def test_conditional_writes_are_rejected(agent):
     body, header = b"1", {"If-None-Match": "*"}
     for method in ("PUT", "DELETE"):
         assert ask(agent, method, "/v1/sharded/m/k", body, header)[0] == 400
 
 
 @pytest.mark.parametrize("query", ["limit=0", "limit=x", "after=x", "after=1.xy", "after=5000.00"])
-def test_what_is_no_page_is_refused(agent, query):
+def test_invalid_page_parameters_return_400(agent, query):
     assert ask(agent, "GET", f"/v1/sharded/pages?{query}")[0] == 400

@@ -1,4 +1,4 @@
-"""HTTPS: with a certificate that is renewed under open connections, and with those of clients."""
+"""Tests for HTTPS: certificate renewal, expiry, client certificates and ALPN."""
 
 import json
 import os
@@ -18,7 +18,7 @@ import trio
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.access.tokens import new
 from coterie.agent.client import AgentUnreachableError, Client
-from coterie.cli.diagnosis import offline_checks as silence
+from coterie.cli.diagnosis import offline_checks
 from coterie.cli.diagnosis.offline_checks import Ports
 from coterie.node import ConfigError
 from tests.agent.certificates import authority, openssl, signed
@@ -29,37 +29,37 @@ from tests.node.test_udp import networks
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory):
-    """An authority, and a folder for what it signs."""
+def issuer(tmp_path_factory):
+    """Create a certificate authority in a temporary directory."""
     return authority(tmp_path_factory.mktemp("certificates"))
 
 
-def name_of(client):
+def agent_name(client):
     with client:
         return client.get("v1", "status")["name"]
 
 
-def curl(*words):
-    line = ["curl", "-sS", "--noproxy", "*", "--max-time", "20", *map(str, words)]
+def curl(*arguments):
+    line = ["curl", "-sS", "--noproxy", "*", "--max-time", "20", *map(str, arguments)]
     return subprocess.run(line, capture_output=True, text=True, check=False)
 
 
-async def test_an_agent_with_a_certificate_speaks_https_alone(made):
-    server = signed(made, "server")
-    async with served(http_cert=server.cert, http_key=server.key) as place:
+async def test_agent_with_certificate_serves_only_https(issuer):
+    server = signed(issuer, "server")
+    async with served(http_cert=server.cert, http_key=server.key) as address:
 
         def check():
-            assert name_of(Client(f"https://{place}", ca=made.cert)) == "agent"
-            done = curl("--cacert", made.cert, f"https://{place}/v1/status")
-            assert json.loads(done.stdout)["http"] == f"https://{place}"
+            assert agent_name(Client(f"https://{address}", ca=issuer.cert)) == "agent"
+            done = curl("--cacert", issuer.cert, f"https://{address}/v1/status")
+            assert json.loads(done.stdout)["http"] == f"https://{address}"
             with pytest.raises(AgentUnreachableError, match=r"certificate is refused.*--ca FILE"):
-                name_of(Client(f"https://{place}"))
+                agent_name(Client(f"https://{address}"))
             with pytest.raises(AgentUnreachableError, match=r"speaks HTTPS\); try: https://"):
-                name_of(Client(f"http://{place}"))
-            done = curl("--data-binary", "x" * 100_000, f"http://{place}/v1/leave")
+                agent_name(Client(f"http://{address}"))
+            done = curl("--data-binary", "x" * 100_000, f"http://{address}/v1/leave")
             assert json.loads(done.stdout)["status"] == 400
             assert "https://" in json.loads(done.stdout)["detail"]
-            line = [sys.executable, "-P", "-m", "coterie", "--agent", place, "--ca", made.cert]
+            line = [sys.executable, "-P", "-m", "coterie", "--agent", address, "--ca", issuer.cert]
             done = subprocess.run([*line, "members"], capture_output=True, text=True, check=True)
             assert "agent" in done.stdout
 
@@ -67,7 +67,7 @@ async def test_an_agent_with_a_certificate_speaks_https_alone(made):
 
 
 @pytest.mark.parametrize(
-    ("offered", "taken"),
+    ("offered", "negotiated"),
     [
         (["h2", "http/1.1"], "h2"),
         (["http/1.1", "h2"], "h2"),
@@ -75,12 +75,12 @@ async def test_an_agent_with_a_certificate_speaks_https_alone(made):
         ([], None),
     ],
 )
-async def test_a_client_that_has_http2_gets_it(made, offered, taken):
-    """Proxies in Go offer both, and send gRPC over what they get."""
-    server = signed(made, "server")
-    async with served(http_cert=server.cert, http_key=server.key) as place:
-        host, port = place.split(":")
-        context = ssl.create_default_context(cafile=made.cert)
+async def test_alpn_prefers_http2(issuer, offered, negotiated):
+    """Go proxies offer both protocols and send gRPC over whichever is negotiated."""
+    server = signed(issuer, "server")
+    async with served(http_cert=server.cert, http_key=server.key) as address:
+        host, port = address.split(":")
+        context = ssl.create_default_context(cafile=issuer.cert)
         if offered:
             context.set_alpn_protocols(offered)
 
@@ -91,12 +91,12 @@ async def test_a_client_that_has_http2_gets_it(made, offered, taken):
             ):
                 return connection.selected_alpn_protocol()
 
-        assert await trio.to_thread.run_sync(check) == taken
+        assert await trio.to_thread.run_sync(check) == negotiated
 
 
-def shown(place, ca):
-    """The name in the certificate that a new connection gets."""
-    host, port = place.split(":")
+def served_common_name(address, ca):
+    """Return the common name in the certificate that a new connection receives."""
+    host, port = address.split(":")
     context = ssl.create_default_context(cafile=ca)
     with (
         socket.create_connection((host, int(port)), 10) as plain,
@@ -106,28 +106,29 @@ def shown(place, ca):
         return name
 
 
-async def test_a_renewed_certificate_is_for_new_connections_and_open_ones_go_on(
-    made, tmp_path, caplog
+async def test_renewed_certificate_applies_to_new_connections_and_keeps_existing_open(
+    issuer, tmp_path, caplog
 ):
-    first, second = signed(made, "first"), signed(made, "second")
+    first, second = signed(issuer, "first"), signed(issuer, "second")
     cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
     shutil.copy(first.cert, cert)
     shutil.copy(first.key, key)
-    async with served(http_cert=cert, http_key=key) as place:
+    async with served(http_cert=cert, http_key=key) as address:
 
         def check():
-            context = ssl.create_default_context(cafile=made.cert)
-            with closing(HTTPSConnection(place, context=context, timeout=20)) as stream:
+            context = ssl.create_default_context(cafile=issuer.cert)
+            with closing(HTTPSConnection(address, context=context, timeout=20)) as stream:
                 stream.request("GET", "/v1/broadcasts")
                 response = stream.getresponse()
                 assert response.readline() == b": here\n"
-                assert shown(place, made.cert) == "first"
+                assert served_common_name(address, issuer.cert) == "first"
                 shutil.copy(second.cert, cert)
-                assert shown(place, made.cert) == "first"  # the key of the second is not there yet
+                # The matching key has not been installed yet, so the old certificate stays in use.
+                assert served_common_name(address, issuer.cert) == "first"
                 assert "does not fit" in caplog.text
                 shutil.copy(second.key, key)
-                assert shown(place, made.cert) == "second"
-                with Client(f"https://{place}", ca=made.cert) as client:
+                assert served_common_name(address, issuer.cert) == "second"
+                with Client(f"https://{address}", ca=issuer.cert) as client:
                     client.request("POST", "v1", "broadcast", body='{"topic": "renewed"}')
                 assert response.readline() == b"\n"
                 assert b"renewed" in response.readline()
@@ -135,65 +136,68 @@ async def test_a_renewed_certificate_is_for_new_connections_and_open_ones_go_on(
         await trio.to_thread.run_sync(check)
 
 
-async def test_clients_need_a_certificate_where_an_authority_for_them_is_set(made, tmp_path):
-    server, client = signed(made, "server"), signed(made, "client", host="DNS:client")
-    stranger = authority(tmp_path)
-    settings = {"http_cert": server.cert, "http_key": server.key, "http_client_ca": made.cert}
-    async with served(**settings) as place:
+async def test_client_certificate_is_required_when_client_ca_is_set(issuer, tmp_path):
+    server, client = signed(issuer, "server"), signed(issuer, "client", host="DNS:client")
+    other_ca = authority(tmp_path)
+    settings = {"http_cert": server.cert, "http_key": server.key, "http_client_ca": issuer.cert}
+    async with served(**settings) as address:
 
         def check():
-            url = f"https://{place}"
-            assert name_of(Client(url, ca=made.cert, cert=client.cert, key=client.key)) == "agent"
-            for pair in ({}, {"cert": stranger.cert, "key": stranger.key}):
+            url = f"https://{address}"
+            assert (
+                agent_name(Client(url, ca=issuer.cert, cert=client.cert, key=client.key)) == "agent"
+            )
+            for pair in ({}, {"cert": other_ca.cert, "key": other_ca.key}):
                 with pytest.raises(AgentUnreachableError, match=r"refuses this client.*--cert"):
-                    name_of(Client(url, ca=made.cert, **pair))
-            done = curl("--cacert", made.cert, f"{url}/healthz")
+                    agent_name(Client(url, ca=issuer.cert, **pair))
+            done = curl("--cacert", issuer.cert, f"{url}/healthz")
             assert "certificate required" in done.stderr
 
         await trio.to_thread.run_sync(check)
 
 
-async def test_an_expired_certificate_is_named_on_both_sides(made, caplog):
-    old = signed(made, "old", days=-1)
-    async with served(http_cert=old.cert, http_key=old.key) as place:
+async def test_expired_certificate_is_reported_by_client_and_agent(issuer, caplog):
+    old = signed(issuer, "old", days=-1)
+    async with served(http_cert=old.cert, http_key=old.key) as address:
 
         def check():
             with pytest.raises(AgentUnreachableError, match="certificate has expired"):
-                name_of(Client(f"https://{place}", ca=made.cert))
+                agent_name(Client(f"https://{address}", ca=issuer.cert))
 
         await trio.to_thread.run_sync(check)
-        assert "has expired on" in caplog.text  # and the member runs: others need it
+        # The agent only logs the expiry and keeps running, because other members depend on it.
+        assert "has expired on" in caplog.text
 
 
-async def test_the_doctor_names_a_certificate_that_is_refused(made, monkeypatch, capsys):
-    old = signed(made, "old", days=-1)
-    monkeypatch.setattr(silence, "agents", lambda: iter([os.getpid()]))
+async def test_doctor_reports_rejected_certificate(issuer, monkeypatch, capsys):
+    old = signed(issuer, "old", days=-1)
+    monkeypatch.setattr(offline_checks, "agents", lambda: iter([os.getpid()]))
     monkeypatch.setattr(Ports, "called", lambda *_: [])
-    async with served(http_cert=old.cert, http_key=old.key) as place:
-        words = ("doctor", "--agent", f"https://{place}", "--ca", str(made.cert))
-        assert await trio.to_thread.run_sync(run, *words) == 1
+    async with served(http_cert=old.cert, http_key=old.key) as address:
+        arguments = ("doctor", "--agent", f"https://{address}", "--ca", str(issuer.cert))
+        assert await trio.to_thread.run_sync(run, *arguments) == 1
     assert capsys.readouterr().out == (
-        f"agent: cannot reach https://{place} (its certificate is refused: certificate has"
+        f"agent: cannot reach https://{address} (its certificate is refused: certificate has"
         " expired); try: a new certificate in the file of its http_cert\n"
     )
 
 
-def test_a_certificate_that_expires_is_named_once_before_and_once_after(made, monkeypatch, caplog):
-    pair, now = signed(made, "soon", days=20), time.time()
+def test_certificate_expiry_is_logged_once_before_and_once_after(issuer, monkeypatch, caplog):
+    pair, now = signed(issuer, "soon", days=20), time.time()
     certificates = Certificates(pair.cert, pair.key, None)
-    for days, said in ((0, [0, 0]), (7, [1, 0]), (21, [1, 1])):
+    for days, expected in ((0, [0, 0]), (7, [1, 0]), (21, [1, 1])):
         monkeypatch.setattr(time, "time", lambda days=days: now + days * 86400)
         certificates.context()
         certificates.context()
-        assert [caplog.text.count(text) for text in ("expires on", "has expired on")] == said
+        assert [caplog.text.count(text) for text in ("expires on", "has expired on")] == expected
 
 
-async def test_the_metrics_and_the_doctor_tell_when_a_certificate_expires(made):
-    pair = signed(made, "soon", days=2)
-    async with served(http_cert=pair.cert, http_key=pair.key) as place:
+async def test_metrics_and_doctor_report_certificate_expiry(issuer):
+    pair = signed(issuer, "soon", days=2)
+    async with served(http_cert=pair.cert, http_key=pair.key) as address:
 
         def check():
-            with Client(f"https://{place}", ca=made.cert) as client:
+            with Client(f"https://{address}", ca=issuer.cert) as client:
                 text = b"".join(client.download("metrics")).decode()
                 (left,) = re.findall(
                     r"^coterie_http_certificate_expiry_seconds (\S+)$", text, re.MULTILINE
@@ -206,13 +210,13 @@ async def test_the_metrics_and_the_doctor_tell_when_a_certificate_expires(made):
         await trio.to_thread.run_sync(check)
 
 
-def test_files_that_are_no_certificate_with_its_key_are_named(made, tmp_path):
-    server = signed(made, "server")
+def test_invalid_certificate_or_key_error_names_the_setting(issuer, tmp_path):
+    server = signed(issuer, "server")
     locked = tmp_path / "locked.key"
     openssl("pkey", "-in", server.key, "-aes128", "-passout", "pass:word", "-out", locked)
     absent = tmp_path / "absent"
-    for cert, key, ca, said in (
-        (server.cert, made.key, None, "http_key: .*does not fit"),
+    for cert, key, ca, expected in (
+        (server.cert, issuer.key, None, "http_key: .*does not fit"),
         (server.cert, None, None, "http_cert: .*no certificate with its key"),
         (server.cert, server.cert, None, "http_key: .*are no certificate and its key"),
         (absent, None, None, "http_cert: cannot read .*No such file"),
@@ -221,21 +225,21 @@ def test_files_that_are_no_certificate_with_its_key_are_named(made, tmp_path):
         (server.cert, server.key, server.key, "http_client_ca: .*no certificate"),
         (server.cert, locked, None, "http_key: .*passphrase.*openssl pkey"),
     ):
-        with pytest.raises(ConfigError, match=said):
+        with pytest.raises(ConfigError, match=expected):
             Certificates(cert, key, ca)
 
 
-def test_a_key_that_every_user_can_read_is_named(made, caplog):
-    pair = signed(made, "open")
+def test_world_readable_key_logs_warning(issuer, caplog):
+    pair = signed(issuer, "open")
     pair.key.chmod(0o644)
     Certificates(pair.cert, pair.key, None)
     assert "can be read by every user" in caplog.text
 
 
-def test_an_agent_whose_certificate_cannot_be_used_does_not_start(made):
-    server = signed(made, "server")
+def test_agent_with_unusable_certificate_does_not_start(issuer):
+    server = signed(issuer, "server")
     line = [sys.executable, "-P", "-m", "coterie", "agent", "--dev", "--http", "127.0.0.1:0"]
-    line += ["--http-cert", server.cert, "--http-key", made.key]
+    line += ["--http-cert", server.cert, "--http-key", issuer.key]
     done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 2
     assert done.stderr.startswith("coterie: http_key: ")
@@ -243,17 +247,17 @@ def test_an_agent_whose_certificate_cannot_be_used_does_not_start(made):
 
 
 @networks
-def test_an_operator_on_another_machine_needs_a_token_and_trusts_the_authority(made, tmp_path):
-    """The steps of the guide, between two networks."""
+def test_remote_operator_needs_token_and_trusted_ca(issuer, tmp_path):
+    """Follow the steps of the guide, using two network namespaces."""
     host = ADDRESSES[0]
-    server = signed(made, "outside", host=f"IP:{host},IP:{ADDRESSES[1]}")
+    server = signed(issuer, "outside", host=f"IP:{host},IP:{ADDRESSES[1]}")
     secret, token = new("read", name="ops")
     tokens, mine = tmp_path / "tokens", tmp_path / "ops.token"
     tokens.write_text(token.line())
     mine.write_text(secret)
     options = ["--http", "[::]:7848", "--http-tokens", tokens]
     options += ["--http-cert", server.cert, "--http-key", server.key]
-    coterie = [sys.executable, "-P", "-m", "coterie", "--ca", made.cert]
+    coterie = [sys.executable, "-P", "-m", "coterie", "--ca", issuer.cert]
     commands = [
         [*coterie, "--agent", f"{host}:7848", "--token-file", mine, "members"],
         [*coterie, "--agent", f"https://[{ADDRESSES[1]}]:7848", "--token-file", mine, "members"],
@@ -261,7 +265,7 @@ def test_an_operator_on_another_machine_needs_a_token_and_trusts_the_authority(m
         [*coterie, "--agent", f"https://{host}:7848", "members"],
         ["curl", "-sS", "--max-time", "5", f"https://{host}:7848/v1/members"],
     ]
-    texts = [[str(word) for word in words] for words in (options, *commands)]
+    texts = [[str(word) for word in arguments] for arguments in (options, *commands)]
     table, same, forbidden, unknown, untrusted = from_outside(texts[0], texts[1:])
     assert "pod" in table
     assert "pod" in same

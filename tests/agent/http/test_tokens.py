@@ -1,4 +1,4 @@
-"""What clients with tokens may do, with a real agent and the clients that people have."""
+"""Tests for bearer token authentication, scopes and prefixes, using a real agent and clients."""
 
 import json
 import subprocess
@@ -18,8 +18,8 @@ from tests.agent.http.served import served
 
 @pytest.fixture
 def tokens(tmp_path):
-    """A file with tokens of all kinds, and the tokens by name."""
-    made = {
+    """Return a token file with every kind of token, and the token secrets by name."""
+    issued = {
         "reader": new("read", name="reader"),
         "writer": new("write", name="writer"),
         "admin": new("admin", name="admin"),
@@ -27,13 +27,13 @@ def tokens(tmp_path):
         "screen": new("read", "shop/", "screen"),
     }
     file = tmp_path / "tokens"
-    file.write_text("".join(f"{token.line()}\n" for _, token in made.values()))
-    return file, {name: secret for name, (secret, _) in made.items()}
+    file.write_text("".join(f"{token.line()}\n" for _, token in issued.values()))
+    return file, {name: secret for name, (secret, _) in issued.items()}
 
 
-def ask(place, token, method, target, body=None, **headers):
-    """The status, the challenge and the object of an answer."""
-    connection = HTTPConnection(place, timeout=20)
+def token_request(address, token, method, target, body=None, **headers):
+    """Send a request, and return the status, ``WWW-Authenticate`` header and parsed body."""
+    connection = HTTPConnection(address, timeout=20)
     if token is not None:
         headers["Authorization"] = f"Bearer {token}"
     connection.request(method, target, body, headers)
@@ -43,32 +43,32 @@ def ask(place, token, method, target, body=None, **headers):
     return response.status, response.headers["www-authenticate"], json.loads(text)
 
 
-async def test_without_a_token_or_with_a_wrong_one_nothing_is_told(tokens, caplog):
-    file, known = tokens
-    async with served(http_tokens=file) as place:
+async def test_missing_or_invalid_token_returns_401(tokens, caplog):
+    file, secrets = tokens
+    async with served(http_tokens=file) as address:
 
         def check():
             for target in ("/v1/status", "/healthz", "/v1/nothing", "/v1/maps/m/x"):
-                status, challenge, problem = ask(place, None, "GET", target)
+                status, challenge, problem = token_request(address, None, "GET", target)
                 assert (status, challenge) == (401, 'Bearer realm="coterie"')
                 assert problem["status"] == 401
                 assert "bearer token" in problem["detail"]
-            for wrong in ("", "x", new("admin")[0], known["admin"][:-1], known["admin"] + "x"):
-                status, challenge, problem = ask(place, wrong, "GET", "/v1/status")
+            for wrong in ("", "x", new("admin")[0], secrets["admin"][:-1], secrets["admin"] + "x"):
+                status, challenge, problem = token_request(address, wrong, "GET", "/v1/status")
                 assert (status, challenge) == (401, 'Bearer realm="coterie", error="invalid_token"')
                 assert not wrong or wrong not in problem["detail"].split()
-            status, *_ = ask(place, None, "POST", "/v1/restore", b"x" * 9_000_000)
+            status, *_ = token_request(address, None, "POST", "/v1/restore", b"x" * 9_000_000)
             assert status == 401
             basic = {"Authorization": "Basic YTpi"}
-            assert ask(place, None, "GET", "/v1/status", **basic)[0] == 401
-            assert ask(place, known["reader"], "GET", "/v1/status")[0] == 200
+            assert token_request(address, None, "GET", "/v1/status", **basic)[0] == 401
+            assert token_request(address, secrets["reader"], "GET", "/v1/status")[0] == 200
 
         await trio.to_thread.run_sync(check)
-    assert not [secret for secret in known.values() if secret in caplog.text]
+    assert not [secret for secret in secrets.values() if secret in caplog.text]
 
 
-async def test_a_scope_allows_what_it_is_for(tokens):
-    file, known = tokens
+async def test_scope_allows_own_and_lower_scopes_only(tokens):
+    file, secrets = tokens
     requests = [
         ("read", "GET", "/v1/members", None),
         ("read", "GET", "/v1/maps/m", None),
@@ -81,12 +81,14 @@ async def test_a_scope_allows_what_it_is_for(tokens):
         ("admin", "POST", "/v1/verify", None),
     ]
     ranks = ["read", "write", "admin"]
-    async with served(http_tokens=file) as place:
+    async with served(http_tokens=file) as address:
 
         def check():
             for name, scope in (("reader", "read"), ("writer", "write"), ("admin", "admin")):
                 for wanted, method, target, body in requests:
-                    status, challenge, problem = ask(place, known[name], method, target, body)
+                    status, challenge, problem = token_request(
+                        address, secrets[name], method, target, body
+                    )
                     if ranks.index(scope) >= ranks.index(wanted):
                         assert status == 200, (name, target, problem)
                     else:
@@ -97,8 +99,8 @@ async def test_a_scope_allows_what_it_is_for(tokens):
         await trio.to_thread.run_sync(check)
 
 
-async def test_a_token_with_a_prefix_sees_and_changes_nothing_else(tokens):
-    file, known = tokens
+async def test_prefix_token_is_confined_to_its_prefix(tokens):
+    file, secrets = tokens
     inside = [
         ("GET", "/healthz", None),
         ("GET", "/readyz", None),
@@ -138,29 +140,36 @@ async def test_a_token_with_a_prefix_sees_and_changes_nothing_else(tokens):
         ("POST", "/v1/erase", '{"name": "shop/prices"}'),
         ("POST", "/v1/leave", None),
     ]
-    async with served(http_tokens=file) as place:
+    async with served(http_tokens=file) as address:
 
         def check():
             for method, target, body in inside:
-                status, _, problem = ask(place, known["till"], method, target, body)
+                status, _, problem = token_request(address, secrets["till"], method, target, body)
                 assert status == 200, (target, problem)
             for method, target, body in outside:
-                assert ask(place, known["till"], method, target, body)[0] == 403, target
-            assert ask(place, known["screen"], "GET", "/v1/maps/shop%2Fprices")[0] == 200
-            assert ask(place, known["screen"], "PUT", "/v1/maps/shop%2Fprices/x", "1")[0] == 403
+                assert token_request(address, secrets["till"], method, target, body)[0] == 403, (
+                    target
+                )
+            assert (
+                token_request(address, secrets["screen"], "GET", "/v1/maps/shop%2Fprices")[0] == 200
+            )
+            assert (
+                token_request(address, secrets["screen"], "PUT", "/v1/maps/shop%2Fprices/x", "1")[0]
+                == 403
+            )
 
         await trio.to_thread.run_sync(check)
 
 
-async def test_a_stream_ends_with_its_token(tokens, monkeypatch):
+async def test_stream_is_aborted_when_token_is_revoked(tokens, monkeypatch):
     monkeypatch.setattr(streams, "KEEP_ALIVE", 0.05)
-    file, known = tokens
-    async with served(http_tokens=file) as place:
+    file, secrets = tokens
+    async with served(http_tokens=file) as address:
 
         def check():
-            connection = HTTPConnection(place, timeout=20)
+            connection = HTTPConnection(address, timeout=20)
             for name in ("reader", "admin"):
-                headers = {"Authorization": f"Bearer {known[name]}"}
+                headers = {"Authorization": f"Bearer {secrets[name]}"}
                 connection.request("GET", "/v1/events", headers=headers)
                 response = connection.getresponse()
                 assert response.readline() == b": here\n"
@@ -169,19 +178,19 @@ async def test_a_stream_ends_with_its_token(tokens, monkeypatch):
                 with pytest.raises(IncompleteRead):
                     response.read()
                 connection.close()
-                assert ask(place, known[name], "GET", "/v1/events")[0] == 401
-            assert ask(place, known["writer"], "GET", "/v1/members")[0] == 200
+                assert token_request(address, secrets[name], "GET", "/v1/events")[0] == 401
+            assert token_request(address, secrets["writer"], "GET", "/v1/members")[0] == 200
 
         await trio.to_thread.run_sync(check)
 
 
-async def test_a_reader_hears_that_its_token_has_ended(tokens, monkeypatch):
+async def test_client_reports_token_revoked_during_stream(tokens, monkeypatch):
     monkeypatch.setattr(streams, "KEEP_ALIVE", 0.05)
-    file, known = tokens
-    async with served(http_tokens=file) as place:
+    file, secrets = tokens
+    async with served(http_tokens=file) as address:
 
         def check():
-            with Client(f"http://{place}", token=known["admin"]) as client:
+            with Client(f"http://{address}", token=secrets["admin"]) as client:
                 items = client.stream("v1", "watch", name="x")
                 next(items)
                 kept = [line for line in file.read_text().splitlines() if "admin" not in line]
@@ -192,20 +201,20 @@ async def test_a_reader_hears_that_its_token_has_ended(tokens, monkeypatch):
         await trio.to_thread.run_sync(check)
 
 
-async def test_what_changes_the_cluster_or_the_agent_needs_admin(tokens, monkeypatch):
+async def test_cluster_and_agent_changes_require_admin_scope(tokens, monkeypatch):
     found = []
     routing = application.Routing
     monkeypatch.setattr(
         application, "Routing", lambda routes: routing(found.extend(routes) or found)
     )
-    async with served(http_tokens=tokens[0]) as place:
-        await trio.to_thread.run_sync(partial(ask, place, None, "GET", "/healthz"))
+    async with served(http_tokens=tokens[0]) as address:
+        await trio.to_thread.run_sync(partial(token_request, address, None, "GET", "/healthz"))
     assert len(found) > 40
     admin = {
         f"{method} {route.path_format}"
         for route in found
         for method in route.methods - {"HEAD"}
-        if route.needed.scope == "admin"
+        if route.required_scope.scope == "admin"
     }
     assert admin >= {
         "DELETE /v1/tags/{key}",
@@ -221,47 +230,49 @@ async def test_what_changes_the_cluster_or_the_agent_needs_admin(tokens, monkeyp
     }
 
 
-async def test_the_client_and_the_command_send_a_token(tokens, tmp_path):
-    file, known = tokens
+async def test_client_and_cli_send_token(tokens, tmp_path):
+    file, secrets = tokens
     secret = tmp_path / "token"
-    secret.write_text(known["admin"] + "\n")
+    secret.write_text(secrets["admin"] + "\n")
 
-    def command(*words, **environment):
-        line = [sys.executable, "-P", "-m", "coterie", *map(str, words)]
+    def command(*arguments, **environment):
+        line = [sys.executable, "-P", "-m", "coterie", *map(str, arguments)]
         return subprocess.run(line, capture_output=True, text=True, check=False, env=environment)
 
-    async with served(http_tokens=file) as place:
+    async with served(http_tokens=file) as address:
 
         def check():
-            url = f"http://{place}"
-            with Client(url, token=known["till"]) as client:
+            url = f"http://{address}"
+            with Client(url, token=secrets["till"]) as client:
                 client.request("PUT", "v1", "maps", "shop/prices", "tea", body="3")
                 with pytest.raises(AgentProblemError, match="names that begin with 'shop/'"):
                     client.get("v1", "maps", "bank")
             with Client(url) as client, pytest.raises(AgentProblemError, match="bearer token"):
                 client.get("v1", "status")
-            done = command("--agent", place, "--token-file", secret, "map", "get", "shop/prices")
+            done = command("--agent", address, "--token-file", secret, "map", "get", "shop/prices")
             assert "tea" in done.stdout
             backup = tmp_path / "backup"
             assert (
                 command(
-                    "backup", backup, COTERIE_AGENT=place, COTERIE_TOKEN=known["admin"]
+                    "backup", backup, COTERIE_AGENT=address, COTERIE_TOKEN=secrets["admin"]
                 ).returncode
                 == 0
             )
-            done = command("restore", backup, COTERIE_AGENT=place, COTERIE_TOKEN=known["reader"])
+            done = command(
+                "restore", backup, COTERIE_AGENT=address, COTERIE_TOKEN=secrets["reader"]
+            )
             assert (done.returncode, "is for read" in done.stderr) == (1, True)
-            done = command("members", "--agent", place, "--token-file", file)
+            done = command("members", "--agent", address, "--token-file", file)
             assert done.returncode == 2
             assert "has no token" in done.stderr
-            done = command("members", "--agent", place, COTERIE_TOKEN="two words")
+            done = command("members", "--agent", address, COTERIE_TOKEN="two words")
             assert "two words" not in done.stderr
             assert done.returncode == 2
 
         await trio.to_thread.run_sync(check)
 
 
-def test_beyond_loopback_an_agent_needs_tokens():
+def test_non_loopback_listener_requires_tokens():
     line = [sys.executable, "-P", "-m", "coterie", "agent", "--dev", "--http", "0.0.0.0:0"]
     done = subprocess.run(line, capture_output=True, text=True, check=False)
     assert done.returncode == 2

@@ -1,4 +1,4 @@
-"""An agent at a Unix socket: the rights of its file are all that a client needs."""
+"""Tests for the Unix socket listener, where file permissions are the only access control."""
 
 import os
 import signal
@@ -17,16 +17,16 @@ from coterie.node import Config, ConfigError, StartError
 from tests.agent.http.served import served
 
 
-async def test_the_command_and_curl_reach_an_agent_without_a_port(tmp_path):
+async def test_cli_and_curl_reach_agent_over_unix_socket(tmp_path):
     path = tmp_path / "coterie.sock"
-    async with served(http=f"unix:{path}") as place:
-        assert place == f"unix:{path}"
+    async with served(http=f"unix:{path}") as address:
+        assert address == f"unix:{path}"
 
         def check():
-            with Client(place) as client:
+            with Client(address) as client:
                 client.request("PUT", "v1", "maps", "m", "x", body="1")
-                assert client.get("v1", "status")["http"] == place
-            line = [sys.executable, "-P", "-m", "coterie", "--agent", place, "map", "get", "m"]
+                assert client.get("v1", "status")["http"] == address
+            line = [sys.executable, "-P", "-m", "coterie", "--agent", address, "map", "get", "m"]
             assert "x" in subprocess.run(line, capture_output=True, text=True, check=True).stdout
             line = ["curl", "-sS", "--unix-socket", path, "http://any.name/v1/maps/m/x"]
             assert subprocess.run(line, capture_output=True, check=True).stdout == b'{"value":1}'
@@ -35,15 +35,15 @@ async def test_the_command_and_curl_reach_an_agent_without_a_port(tmp_path):
     assert not path.exists()
 
 
-async def test_beside_a_port_with_tokens_the_socket_asks_for_none(tmp_path):
+async def test_unix_socket_needs_no_token_when_tcp_port_does(tmp_path):
     tokens, path = tmp_path / "tokens", tmp_path / "coterie.sock"
     tokens.write_text(new("admin")[1].line())
-    async with served(http=f"127.0.0.1:0,unix:{path}", http_tokens=tokens) as place:
+    async with served(http=f"127.0.0.1:0,unix:{path}", http_tokens=tokens) as address:
 
         def check():
             with Client(f"unix:{path}") as client:
-                assert client.get("v1", "status")["http"] == f"http://{place}"
-            with Client(f"http://{place}") as client, pytest.raises(AgentProblemError):
+                assert client.get("v1", "status")["http"] == f"http://{address}"
+            with Client(f"http://{address}") as client, pytest.raises(AgentProblemError):
                 client.get("v1", "status")
 
         await trio.to_thread.run_sync(check)
@@ -52,7 +52,7 @@ async def test_beside_a_port_with_tokens_the_socket_asks_for_none(tmp_path):
 @pytest.mark.parametrize(
     ("umask", "mode"), [(0o022, 0o640), (0o007, 0o660), (0o077, 0o600), (0, 0o660)]
 )
-def test_the_file_is_for_its_user_and_for_the_group_if_the_umask_says_so(tmp_path, umask, mode):
+def test_socket_permissions_follow_umask_and_exclude_others(tmp_path, umask, mode):
     path = tmp_path / "coterie.sock"
     before = os.umask(umask)
     try:
@@ -62,7 +62,7 @@ def test_the_file_is_for_its_user_and_for_the_group_if_the_umask_says_so(tmp_pat
         assert os.umask(before) == umask
 
 
-def test_the_socket_of_a_killed_agent_is_replaced_and_nothing_else(tmp_path):
+def test_only_stale_socket_is_replaced(tmp_path):
     path = tmp_path / "coterie.sock"
     line = [sys.executable, "-P", "-m", "coterie", "agent", "--dev", "--http", f"unix:{path}"]
     with subprocess.Popen(line, stderr=subprocess.PIPE, text=True) as agent:
@@ -79,7 +79,7 @@ def test_the_socket_of_a_killed_agent_is_replaced_and_nothing_else(tmp_path):
     assert path.read_text() == "a file"
 
 
-def test_what_http_may_be():
+def test_http_setting_accepts_one_address_and_one_socket():
     config = Config(http="[::1]:7, unix:/run/coterie.sock")
     assert str(config.http_address) == "[::1]:7"
     assert config.http_socket == Path("/run/coterie.sock")
