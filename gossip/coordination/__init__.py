@@ -1,3 +1,3 @@
-"""What members agree on from the member table and the data alone: who is present, who owns a key,
-and who leads.
+"""Coordination primitives built on the member table and replicated data: presence, key ownership,
+leader election, rate limiting, cache invalidation and service discovery.
 """

@@ -1,17 +1,18 @@
-"""Elections: of the members that want to lead, one does, as far as they see each other.
+"""Leader election among members that can reach each other.
 
-A member that wants to lead is a *candidate*: an entry of presence, so that it vanishes when the
-member does. The candidate that rendezvous hashing chooses (`ownership`) claims a *term*, a time
-stamp that is later than all terms it knows of. It leads when every running member has seen the
-claim, and it has seen what they had written until then. So of two candidates that claim at the same
-moment, each sees the other's claim before it leads, and the one with the later term gives up.
+A member that wants to lead becomes a *candidate* by adding a presence entry, which disappears when
+the member does. The candidate chosen by rendezvous hashing (`ownership.py`) claims a *term*: a
+timestamp later than every term the candidate knows. The candidate becomes the leader once every
+live member has seen the claim, and the candidate has received everything those members wrote before
+seeing it. If two candidates claim concurrently, each therefore sees the competing claim before
+leading, and the candidate with the later term withdraws.
 
-Two can lead at the same time when one of them is not seen as running: the members behind a
-partition elect a leader of their own, and a process that stood still goes on until it hears of its
-successor. When they meet, the greater term stays. A resource that remembers the greatest term
-refuses the other one until then.
+There can be two leaders when one of them is not considered alive. Each side of a partition elects
+its own leader, and a paused process keeps leading until it learns of its successor. When two
+leaders meet, the greater term wins. Until then, a resource can use the term as a fencing token, by
+remembering the greatest term and rejecting smaller terms.
 
-A leader is the one until it resigns, leaves, or fails, so candidates may come and go.
+A leader stays in office until it resigns, leaves or fails, regardless of other candidates.
 """
 
 from __future__ import annotations
@@ -31,44 +32,44 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 from .ownership import Ownership
 from .presence import Presences
 
-TOPIC = "\0leader "
-"""The beginning of the topics of presence that have candidates; users cannot have such topics."""
+TOPIC_PREFIX = "\0leader "
+"""Prefix of the presence topics that hold candidates. Applications cannot use these topics."""
 
-REMEMBERED = 30 * 24 * 3600.0
-"""Seconds for which the last term of a name is known beside the clocks. It counts only where a
-clock has gone back by more than that of others can differ."""
+LAST_TERM_TTL_S = 30 * 24 * 3600.0
+"""How long the last term of an election is stored. The stored term matters only if a clock has gone
+back by more than the skew tolerated between members.
+"""
 
 LEAVES = "this member leaves"
-"""Why a candidacy is over then."""
+"""The reason reported when a candidacy ends because the member is leaving."""
 
-SETTLED = 2 * SECOND
-"""How long no member may have come back before a candidate claims a term. When a partition heals,
-members come back one by one, and the one that leads may be the last."""
+REJOIN_QUIET_PERIOD_NS = 2 * SECOND
+"""How long a candidate waits after a failed member has returned before claiming a term. When a
+partition heals, members return one by one, and the current leader may be the last.
+"""
 
-SETTLED_MAX = 10 * SECOND
-"""How long a candidate waits for that at most."""
+MAX_REJOIN_WAIT_NS = 10 * SECOND
+"""Maximum total time a candidate waits while members keep returning."""
 
-LOOK_AGAIN = 100 * MILLISECOND
-"""The time after which the members that have not confirmed a claim are asked again."""
+POLL_INTERVAL_NS = 100 * MILLISECOND
+"""Interval between acknowledgement requests to members that have not confirmed a claim."""
 
 
 class Term(NamedTuple):
-    """The time for which a member leads. Of two terms, the greater one is the later one, and no
-    term is given twice.
-    """
+    """A member's period of leadership. Terms are unique, and a later term compares greater."""
 
     time: int
-    """When it began, in nanoseconds since 1970, or a little later."""
+    """When the term began, or slightly later, in nanoseconds since the Unix epoch."""
     member: str
     """The name of the leader."""
 
     def __str__(self) -> str:
-        """The term as text; texts have the same order."""
+        """Return the term as a string. The strings sort in the same order as the terms."""
         return f"{self.time:019}/{self.member}"
 
 
 class Candidacy:
-    """One wish of this member to lead."""
+    """This member's participation in an election."""
 
     def __init__(
         self, name: str, *, majority: bool, notify: Callable[[], None], work: Work
@@ -77,36 +78,39 @@ class Candidacy:
         self._work = work
         self.majority = majority
         self.notify = notify
-        """Called when it begins to lead, and when it is over."""
+        """Called when this member becomes the leader, and when the candidacy ends."""
         self.key = ""
-        """Where presence holds its entry; empty until this member is ready."""
+        """The key of the presence entry. Empty until this member is ready."""
         self.term: Term | None = None
-        """Set while this member leads, and after that."""
+        """Set when this member becomes the leader, and retained after the candidacy ends."""
         self.over = ""
-        """Why it is over: then it never leads again."""
-        self.claimed: Term | None = None
-        """The term that waits for the others to see it."""
+        """Why the candidacy ended, or empty while it is active. An ended candidacy never leads
+        again.
+        """
+        self.claimed_term: Term | None = None
+        """The claimed term, which takes effect once all members have seen the claim."""
         self.claim = CausalContext()
-        """The event with which it was claimed."""
+        """The dot of the write that claimed the term."""
         self.waiting: dict[str, CausalContext | None] = {}
-        """What is still to be seen of each member that has not confirmed the claim; None until it
-        has seen that."""
-        self.has_news = False
-        """Whether an entry of another candidate has changed."""
+        """For each member that has seen the claim, the updates that must arrive here before the
+        member counts as having confirmed it.
+        """
+        self.is_dirty = False
+        """Whether a candidate's entry has changed since the last evaluation."""
 
-    def note(self, _: bytes = b"") -> None:
-        """An entry of another candidate has changed."""
-        self.has_news = True
+    def mark_dirty(self, _: bytes = b"") -> None:
+        """Schedule an evaluation, because a candidate's entry has changed."""
+        self.is_dirty = True
         self._work.add("elections")
 
     @property
     def leads(self) -> bool:
-        """Whether this member leads now, as far as it knows."""
+        """Whether this member currently believes it is the leader."""
         return self.term is not None and not self.over
 
 
-class Rival(NamedTuple):
-    """A candidate with a term, as its entry tells it."""
+class Contender(NamedTuple):
+    """A candidate that has claimed a term, as read from its presence entry."""
 
     member: str
     term: Term
@@ -114,7 +118,12 @@ class Rival(NamedTuple):
 
 
 class Elections:
-    """The candidacies of one member, and the leaders that it sees."""
+    """Runs this member's candidacies and reports the current leaders.
+
+    Args:
+        seen: Returns the latest known causal context of a member.
+        solicit: Requests the causal contexts of all members.
+    """
 
     def __init__(
         self,
@@ -127,7 +136,6 @@ class Elections:
         seen: Callable[[str], CausalContext | None],
         solicit: Callable[[int], None],
     ) -> None:
-        """`seen` gives what a member is known to have seen, and `solicit` asks all for that."""
         self._membership = shared.membership
         self._timers = shared.timers.scope(Elections)
         self._shared = shared
@@ -137,186 +145,213 @@ class Elections:
         self._ownership = ownership
         self._quorum = quorum
         self._seen = seen
-        self._solicit = solicit
+        self._request_acks = solicit
         self.candidacies: list[Candidacy] = []
         self._failed: frozenset[str] = frozenset()
-        """The members that had failed when the table was looked at last."""
-        self._returning = self._settled = 0
-        """When the first of them came back, and when that is settled."""
+        """The failed members as of the last check of the member table."""
+        self._first_rejoin_at = self._claims_deferred_until = 0
+        """When the first failed member returned, and until when claims are deferred."""
         self._version = -1
 
-    # For users.
+    # Application interface.
 
     def leader(self, name: str) -> tuple[str, Term] | None:
-        """The member that leads, as seen from here, and its term."""
+        """Return the leader of election `name` and its term as seen locally, or None."""
         if type(name) is not str:
-            raise TypeError(f"the name of a leadership is a text, not {type(name).__name__}")
-        leading = [(rival.term, rival.member) for rival in self._rivals(name) if rival.leads]
+            raise TypeError(f"leadership name must be a string, got {type(name).__name__}")
+        leading = [
+            (contender.term, contender.member)
+            for contender in self._contenders(name)
+            if contender.leads
+        ]
         term, member = max(leading, default=(None, ""))
         return None if term is None else (member, term)
 
     def names(self) -> list[str]:
-        """The names under which somebody leads or wants to."""
+        """Return the names of the elections that have a leader or a candidate."""
         topics = self._presences.topics()
-        return [topic.removeprefix(TOPIC) for topic in topics if topic.startswith(TOPIC)]
+        return [
+            topic.removeprefix(TOPIC_PREFIX) for topic in topics if topic.startswith(TOPIC_PREFIX)
+        ]
 
     def candidates(self, name: str) -> list[str]:
-        """The members that lead under a name or want to."""
-        return [member for _, member, _, _ in self._presences.held(TOPIC + name)]
+        """Return the candidates in election `name`, including the leader."""
+        return [member for _, member, _, _ in self._presences.held(TOPIC_PREFIX + name)]
 
     def stand(
         self, name: str, now: int, *, majority: bool = False, notify: Callable[[], None]
     ) -> Candidacy:
-        """Become a candidate. With `majority`, this member leads only while more than half of the
-        expected members are present. `ValueError` for a name that cannot be carried.
+        """Make this member a candidate in election `name`.
+
+        Args:
+            majority: Lead only while more than half of the expected members are present.
+            notify: Called when this member becomes the leader, and when the candidacy ends.
+
+        Raises:
+            ValueError: `name` cannot be encoded as a key.
         """
         encode_key(name)
         candidacy = Candidacy(name, majority=majority, notify=notify, work=self._shared.work)
-        self._presences.follow(TOPIC + name, candidacy.note)
+        self._presences.follow(TOPIC_PREFIX + name, candidacy.mark_dirty)
         if not self.candidacies:
             self._failed = frozenset()
         self.candidacies.append(candidacy)
-        self._timers.set("election", now, self.look)
+        self._timers.set("election", now, self._poll)
         return candidacy
 
     def resign(self, candidacy: Candidacy, why: str = "it resigned") -> None:
-        """Let others lead."""
+        """End `candidacy`, so that a different candidate can lead."""
         if not candidacy.over:
             candidacy.over = why
             self.candidacies.remove(candidacy)
-            self._presences.unfollow(TOPIC + candidacy.name, candidacy.note)
+            self._presences.unfollow(TOPIC_PREFIX + candidacy.name, candidacy.mark_dirty)
             if candidacy.key and not self._store.frozen:
                 self._presences.withdraw(candidacy.key)
             candidacy.notify()
 
     def leave(self) -> None:
-        """This member leaves: others lead at once."""
+        """End all candidacies because this member is leaving, so that failover is immediate."""
         for candidacy in list(self.candidacies):
             self.resign(candidacy, LEAVES)
 
-    # The election.
+    # The election protocol.
 
     def settle(self, now: int) -> None:
-        """Look at the candidacies that a change may concern."""
+        """Evaluate the candidacies that recent changes may have affected."""
         if not self.candidacies:
             return
-        new_table = self._version != self._membership.version
-        if new_table:
-            self._look_who_returned(now)
+        table_changed = self._version != self._membership.version
+        if table_changed:
+            self._defer_claims_after_rejoin(now)
         self._version = self._membership.version
         for candidacy in list(self.candidacies):
-            claims = candidacy.claimed is not None and candidacy.term is None
-            if new_table or candidacy.has_news or claims:
-                self._look_at(candidacy, now)
+            is_claiming = candidacy.claimed_term is not None and candidacy.term is None
+            if table_changed or candidacy.is_dirty or is_claiming:
+                self._evaluate(candidacy, now)
 
-    def _look_who_returned(self, now: int) -> None:
-        """When failed members come back, let the leader be seen before another one begins."""
-        before = self._failed
+    def _defer_claims_after_rejoin(self, now: int) -> None:
+        """Defer new claims when failed members return, so that an existing leader is seen first."""
+        previously_failed = self._failed
         self._failed = frozenset(claim.name for claim in self._membership.failed())
-        if any(other.name in before for other in self._membership.others()):
-            if now > self._settled:
-                self._returning = now
-            self._settled = min(now + SETTLED, self._returning + SETTLED_MAX)
-            self._timers.set("election", self._settled, self.look)
+        if any(other.name in previously_failed for other in self._membership.others()):
+            if now > self._claims_deferred_until:
+                self._first_rejoin_at = now
+            self._claims_deferred_until = min(
+                now + REJOIN_QUIET_PERIOD_NS, self._first_rejoin_at + MAX_REJOIN_WAIT_NS
+            )
+            self._timers.set("election", self._claims_deferred_until, self._poll)
 
-    def look(self, now: int) -> None:
-        """Look at all candidacies, and again soon while one waits for more than a change."""
+    def _poll(self, now: int) -> None:
+        """Evaluate all candidacies, and keep polling while any awaits readiness or confirmation."""
         for candidacy in list(self.candidacies):
-            self._look_at(candidacy, now)
-        if any(not each.key or (each.claimed and not each.term) for each in self.candidacies):
-            self._timers.set("election", now + LOOK_AGAIN, self.look)
-        elif now < self._settled and self.candidacies:
-            self._timers.set("election", self._settled, self.look)
+            self._evaluate(candidacy, now)
+        if any(not each.key or (each.claimed_term and not each.term) for each in self.candidacies):
+            self._timers.set("election", now + POLL_INTERVAL_NS, self._poll)
+        elif now < self._claims_deferred_until and self.candidacies:
+            self._timers.set("election", self._claims_deferred_until, self._poll)
 
-    def _look_at(self, candidacy: Candidacy, now: int) -> None:
+    def _evaluate(self, candidacy: Candidacy, now: int) -> None:
         if self._store.in_batch or self._store.frozen or candidacy.over:
             if not candidacy.over:
-                candidacy.note()
+                candidacy.mark_dirty()
             return
-        candidacy.has_news = False
+        candidacy.is_dirty = False
         if not candidacy.key:
             if not self._shared.readiness.ready:
                 return
-            candidacy.key = self._presences.add(TOPIC + candidacy.name, "", always=True)
-        rivals = list(self._rivals(candidacy.name, but=candidacy.key))
-        leader = max((rival.term for rival in rivals if rival.leads), default=None)
+            candidacy.key = self._presences.add(TOPIC_PREFIX + candidacy.name, "", always=True)
+        contenders = list(self._contenders(candidacy.name, exclude=candidacy.key))
+        leader = max((contender.term for contender in contenders if contender.leads), default=None)
         if candidacy.term is not None:
             if leader is not None and leader > candidacy.term:
                 self.resign(candidacy, "another member leads with a later term")
             elif not self._may_lead(candidacy):
-                self.resign(candidacy, "this member does not see a majority any more")
-        elif candidacy.claimed is not None:
-            if leader or any(rival.term < candidacy.claimed for rival in rivals):
-                candidacy.claimed = None
+                self.resign(candidacy, "this member can no longer reach a majority")
+        elif candidacy.claimed_term is not None:
+            if leader or any(contender.term < candidacy.claimed_term for contender in contenders):
+                candidacy.claimed_term = None
                 self._presences.replace(candidacy.key, None)
             elif self._is_confirmed(candidacy, now):
-                self._presences.replace(candidacy.key, [*candidacy.claimed, True])
-                candidacy.term = candidacy.claimed
-                candidacy.notify()
-            else:  # any datagram may tell what its sender has seen
+                self._take_lead(candidacy, candidacy.claimed_term)
+            # Any incoming datagram may carry the missing confirmation, so check again.
+            else:
                 self._shared.work.add("elections")
         elif (
-            not rivals
-            and now >= self._settled
+            not contenders
+            and now >= self._claims_deferred_until
             and self._may_lead(candidacy)
             and self._is_chosen(candidacy)
         ):
             self._claim(candidacy, now)
+
+    def _take_lead(self, candidacy: Candidacy, term: Term) -> None:
+        """Start to lead with a confirmed `term`, or withdraw it if a later term is known."""
+        latest = _parse_term(self._terms.get(candidacy.name))
+        if latest is not None and latest > term:
+            # Another member may have led and exited while this claim waited for confirmation.
+            candidacy.claimed_term = None
+            self._presences.replace(candidacy.key, None)
+            return
+        self._presences.replace(candidacy.key, [*term, True])
+        candidacy.term = term
+        candidacy.notify()
 
     def _may_lead(self, candidacy: Candidacy) -> bool:
         quorum = self._quorum.view
         return not candidacy.majority or 2 * quorum.present > quorum.expected
 
     def _is_chosen(self, candidacy: Candidacy) -> bool:
-        """Whether this is the candidate that leads when none does."""
-        members = [member for _, member, _, _ in self._presences.held(TOPIC + candidacy.name)]
+        """Return whether `candidacy` should claim the next term when there is no leader."""
+        members = [
+            member for _, member, _, _ in self._presences.held(TOPIC_PREFIX + candidacy.name)
+        ]
         first = next(each for each in self.candidacies if each.name == candidacy.name)
         best = self._ownership.best(candidacy.name, members)
         return first is candidacy and best == self._membership.me.name
 
     def _claim(self, candidacy: Candidacy, now: int) -> None:
-        """Claim the next term, and wait until all others have seen that."""
-        last = _term(self._terms.get(candidacy.name))
+        """Claim the next term, and start waiting for all members to see the claim."""
+        last = _parse_term(self._terms.get(candidacy.name))
         time = self._store.clock.tick(last.time if last else 0)
-        candidacy.claimed = term = Term(time, self._membership.me.name)
-        self._terms.keep(candidacy.name, [*term], ttl=REMEMBERED)
+        candidacy.claimed_term = term = Term(time, self._membership.me.name)
+        self._terms.keep(candidacy.name, [*term], ttl=LAST_TERM_TTL_S)
         self._presences.replace(candidacy.key, [*term, False])
         replica = self._store.replica
-        event = self._store.context.last(replica)
-        candidacy.claim = CausalContext([(replica, event, event)])
+        counter = self._store.context.last(replica)
+        candidacy.claim = CausalContext([(replica, counter, counter)])
         candidacy.waiting = {}
-        self._timers.set("election", now, self.look)
+        self._timers.set("election", now, self._poll)
 
     def _is_confirmed(self, candidacy: Candidacy, now: int) -> bool:
-        """Whether every running member has seen the claim, and this one all that they had written
-        before they did.
+        """Return whether every live member has seen the claim, and their earlier writes are
+        here.
         """
-        mine, confirmed = self._store.context, True
+        local_context, confirmed = self._store.context, True
         for other in self._membership.others():
-            theirs = candidacy.waiting.get(other.name)
-            if theirs is None:
+            remote_context = candidacy.waiting.get(other.name)
+            if remote_context is None:
                 seen = self._seen(other.name)
                 if seen is not None and seen.covers(candidacy.claim):
-                    theirs = candidacy.waiting[other.name] = seen
-            if theirs is None or not mine.covers(theirs):
+                    remote_context = candidacy.waiting[other.name] = seen
+            if remote_context is None or not local_context.covers(remote_context):
                 confirmed = False
             else:
                 candidacy.waiting[other.name] = CausalContext()
-        if not confirmed and "election, asked" not in self._timers:
-            self._timers.set("election, asked", now + LOOK_AGAIN, lambda _: None)
-            self._solicit(now)
+        if not confirmed and "request acks" not in self._timers:
+            self._timers.set("request acks", now + POLL_INTERVAL_NS, lambda _: None)
+            self._request_acks(now)
         return confirmed
 
-    def _rivals(self, name: str, but: str = "") -> Iterator[Rival]:
-        """The candidates that have a term, but for the one with this key."""
-        for key, member, _, data in self._presences.held(TOPIC + name):
-            term = _term(data) if key != but else None
+    def _contenders(self, name: str, exclude: str = "") -> Iterator[Contender]:
+        """Yield the candidates that have claimed a term, except the entry with key `exclude`."""
+        for key, member, _, data in self._presences.held(TOPIC_PREFIX + name):
+            term = _parse_term(data) if key != exclude else None
             if term is not None:
-                yield Rival(member, term, data[2:] == [True])
+                yield Contender(member, term, data[2:] == [True])
 
 
-def _term(data: Value) -> Term | None:
-    """A term in data of other members; None when there is none."""
+def _parse_term(data: Value) -> Term | None:
+    """Parse a term from untrusted `data`, or return None if there is no valid term."""
     if type(data) is list and [*map(type, data[:2])] == [int, str]:
         return Term(*data[:2])
     return None

@@ -1,12 +1,13 @@
-"""Invalidations: what is out of date in the caches of all members.
+"""Cluster-wide cache invalidation.
 
-Each member keeps cached values for itself, and no message carries them. An invalidation is an entry
-of an internal map, so it is pushed, repaired and compared like all data, and a member that missed
-it finds out. It ends when no value can be left that was cached before it.
+Each member caches values locally, and cached values are never sent over the network. An
+invalidation is an entry in an internal map, so it is pushed, pulled and repaired like all other
+data, and eventually reaches a member that missed it. An invalidation expires once no value cached
+before it can still exist.
 
-A cached value knows the invalidations of its key that had been seen here when its computation
-began. It is out of date as soon as there is another one. Clocks matter only where they differ by
-so much that an invalidation has ended before it arrives.
+A cached value records which invalidations of its key this member had seen when the computation of
+the value began. The value is stale as soon as a new invalidation appears. Clocks matter only if
+they differ so much that an invalidation expires before it arrives.
 """
 
 from __future__ import annotations
@@ -17,19 +18,28 @@ from coterie.crdt import Store
 from coterie.gossip.internal_maps import InternalMap, InternalMaps, Writes
 
 LIFE_MAX = 3600.0
-"""The longest life of a cached value, and how long an invalidation is kept, in seconds. In a
-partition no value is out of date for longer."""
+"""Maximum lifetime of a cached value, and the TTL of an invalidation, in seconds. It bounds how
+long a value can be stale during a partition.
+"""
 
 KEYS_MAX = 5_000
-"""The most keys of a group with an invalidation of their own: 2 MB. When there are more, one
-invalidation of all keys takes the place of these."""
+"""Maximum number of per-key invalidations in a group, about 2 MB. Beyond this limit, they are
+replaced by a single invalidation of all keys.
+"""
 
-ALL = "all"
-"""The entry that invalidates every key of its group. Keys are bytes, so none is called so."""
+ALL_KEYS = "all"
+"""The map key that invalidates the entire group. Cache keys are bytes, so none can collide with
+it.
+"""
 
 
 class Invalidations:
-    """The invalidations of one group of caches, as one member sees them."""
+    """This member's view of the invalidations for a group of caches.
+
+    Args:
+        changed: Called with each key that may have been invalidated, locally or remotely, or with
+            None if all keys may be affected.
+    """
 
     def __init__(
         self,
@@ -38,23 +48,20 @@ class Invalidations:
         group: str,
         changed: Callable[[bytes | None], None],
     ) -> None:
-        """`changed` is called with each key that may have been invalidated, here or elsewhere, and
-        with None when that may concern all.
-        """
         self._store = store
         self._changed = changed
         self._map: InternalMap = maps.open(f"stale {group}", self._tell)
 
     def seen(self, key: bytes) -> Writes:
-        """The invalidations of a key that are known here."""
-        return self._map.events(key) | self._map.events(ALL)
+        """Return the known invalidations that apply to `key`."""
+        return self._map.events(key) | self._map.events(ALL_KEYS)
 
     def of_all(self) -> Writes:
-        """Those of all keys."""
-        return self._map.events(ALL)
+        """Return the known invalidations that apply to all keys."""
+        return self._map.events(ALL_KEYS)
 
     def invalidate(self, key: bytes) -> None:
-        """Let all members drop what they have cached under a key."""
+        """Make all members discard their cached value for `key`."""
         if len(self._map) >= KEYS_MAX and key not in self._map:
             self.clear()
         else:
@@ -62,10 +69,10 @@ class Invalidations:
             self._changed(key)
 
     def clear(self) -> None:
-        """Let all members drop what they have cached in this group."""
-        self._map.put(ALL, None, ttl=LIFE_MAX)
+        """Make all members discard every cached value in this group."""
+        self._map.put(ALL_KEYS, None, ttl=LIFE_MAX)
         self._changed(None)
-        keys = [self._map.full(key) for key in self._map if key != ALL]
+        keys = [self._map.full(key) for key in self._map if key != ALL_KEYS]
         self._store.remove(keys)
 
     def _tell(self, key: str | bytes) -> None:

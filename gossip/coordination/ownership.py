@@ -1,13 +1,14 @@
-"""Ownership of keys: rendezvous hashing over the running members.
+"""Key ownership by rendezvous hashing over the live members.
 
-Each member has a score for each key, and the one with the greatest owns it. Members that see the
-same table agree, and when one comes or goes, only the keys that it gets or had change their owner
-(Thaler and Ravishankar, 1998).
+Every member has a score for every key, and the member with the highest score owns the key. Members
+with the same member table agree on the owner. When a member joins or leaves, only the keys it gains
+or loses change owners (Thaler and Ravishankar, 1998).
 
-A score is the product of a hash of the key and one of the member's name, modulo 2**32. The hashes
-of all names are packed into one number, so one multiplication gives all scores: for a hundred
-members that takes a fiftieth of the time of hashing each pair. With weights, the scores are turned
-into draws from exponential distributions, so a member owns keys in proportion to its weight.
+A score is the product of the key's hash and the hash of the member's name, modulo 2**32. The hashes
+of all names are packed into one large integer, so a single multiplication yields all scores. For a
+hundred members, this is fifty times faster than hashing each pair. With weights, the scores are
+mapped to draws from exponential distributions, so that each member owns keys in proportion to its
+weight.
 """
 
 from __future__ import annotations
@@ -24,52 +25,52 @@ from coterie.gossip.members.membership import Membership
 from coterie.gossip.wire.query_filter import Where
 
 OWNERS_KEPT = 2**16
-"""The most owners of keys that are kept until the member table changes: 10 MB."""
+"""Maximum size of the owner cache, about 10 MB. The cache is cleared when membership changes."""
 
 CHOICES_KEPT = 64
-"""The most selections of members that are kept likewise."""
+"""Maximum number of cached member selections."""
 
 WEIGHT_MAX = 10**6
-"""The greatest weight; a tag that is no number from 0 to this counts as 0."""
+"""Maximum weight. A tag that is not a number between 0 and this limit counts as 0."""
 
 _MODULUS = 2**32
-_LANE = 8
-"""The bytes of a product of two hashes, of which the lower half is the score."""
-_EVERYBODY = Where()
+_LANE_BYTES = 8
+"""Width of the product of two hashes. The lower half of the product is the score."""
+_ALL_MEMBERS = Where()
 
 
 class Choice(NamedTuple):
-    """Which members may own keys, and how they are weighed."""
+    """Selects the members that are eligible to own keys, and how they are weighted."""
 
-    where: Where = _EVERYBODY
+    where: Where = _ALL_MEMBERS
     weights: str = ""
-    """The tag with the weight of each member; empty for equal ones."""
+    """The tag that holds each member's weight, or empty for equal weights."""
     zones: str = ""
-    """The tag with the zone of each member: several owners are in different zones if they can."""
+    """The tag that holds each member's zone. A key's owners are spread across zones if possible."""
 
 
 ANY = Choice()
 
 
 class Candidates(NamedTuple):
-    """The members that may own keys."""
+    """The eligible members, prepared for fast scoring."""
 
     names: list[str]
     packed: int
-    """The hashes of their names, each in its lane."""
+    """The hashes of all names, each in its own 64-bit lane."""
     unpack: Callable[[bytes], tuple[int, ...]]
-    """Gives the lower half of each lane."""
+    """Extracts the lower half of each lane."""
     weights: list[float]
-    """Empty where all are equal."""
+    """Empty if all weights are equal."""
     zones: list[str]
 
     def scores(self, key: Value) -> tuple[int, ...]:
-        """The score of each member for a key."""
-        size = _LANE * len(self.names)
-        return self.unpack((self.packed * _hash(key)).to_bytes(size, "little"))
+        """Return each member's score for `key`."""
+        size = _LANE_BYTES * len(self.names)
+        return self.unpack((self.packed * _key_hash(key)).to_bytes(size, "little"))
 
     def ranked(self, key: Value) -> list[str]:
-        """All of them, the owner of a key first."""
+        """Return all names in order of preference for `key`, starting with the owner."""
         names, _, _, weights, zones = self
         scores: Sequence[float] = self.scores(key)
         if weights:
@@ -77,17 +78,21 @@ class Candidates(NamedTuple):
                 weight / -log((score + 1) / (_MODULUS + 1))
                 for score, weight in zip(scores, weights, strict=True)
             ]
-        ranked = sorted(range(len(names)), key=lambda at: (scores[at], names[at]), reverse=True)
-        return [names[at] for at in (_spread(ranked, zones) if zones else ranked)]
+        ranked = sorted(
+            range(len(names)), key=lambda index: (scores[index], names[index]), reverse=True
+        )
+        return [
+            names[index] for index in (_spread_across_zones(ranked, zones) if zones else ranked)
+        ]
 
 
 def candidates(
     names: list[str], weights: Sequence[float] = (), zones: Sequence[str] = ()
 ) -> Candidates:
-    """These members, with a weight and a zone of each, or without any."""
+    """Prepare the members in `names` for scoring, optionally with a weight and a zone for each."""
     return Candidates(
         names,
-        sum(_seed(name) << 8 * _LANE * at for at, name in enumerate(names)),
+        sum(_name_hash(name) << 8 * _LANE_BYTES * index for index, name in enumerate(names)),
         Struct("<" + "I4x" * len(names)).unpack,
         [*weights],
         [*zones],
@@ -95,17 +100,17 @@ def candidates(
 
 
 class Ownership:
-    """Finds the owners of keys among the members that one member sees."""
+    """Finds the owners of keys according to the local member table."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._version = -1
         self._candidates: dict[Choice, Candidates] = {}
         self._owners: dict[Value, str | None] = {}
-        """The owners of the keys that were asked for last, under `ANY`."""
+        """Cached owners of recently requested keys, for the selection `ANY`."""
 
     def owner(self, key: Value, choice: Choice = ANY) -> str | None:
-        """The name of the member that owns a key; None when none may."""
+        """Return the name of the member that owns `key`, or None if no member is eligible."""
         if self._version != self._membership.version:
             self.forget()
         if choice is not ANY or type(key) is not str:
@@ -113,7 +118,7 @@ class Ownership:
         owners = self._owners
         if key in owners:
             return owners[key]
-        candidates = self._candidates.get(ANY) or self._among(ANY)
+        candidates = self._candidates.get(ANY) or self._build_candidates(ANY)
         scores = candidates.scores(key)
         if len(owners) >= OWNERS_KEPT:
             owners.clear()
@@ -121,55 +126,59 @@ class Ownership:
         return owner
 
     def owners(self, key: Value, number: int, choice: Choice = ANY) -> list[str]:
-        """The members that own a key, the first one first: so many, or all that there are."""
+        """Return up to `number` owners of `key`, in order of preference."""
         if self._version != self._membership.version:
             self.forget()
-        return (self._candidates.get(choice) or self._among(choice)).ranked(key)[:number]
+        return (self._candidates.get(choice) or self._build_candidates(choice)).ranked(key)[:number]
 
     def best(self, key: Value, names: Iterable[str]) -> str | None:
-        """The member with the greatest score for a key among these."""
-        hashed = _hash(key)
-        return max(names, key=lambda name: (hashed * _seed(name) % _MODULUS, name), default=None)
+        """Return the member of `names` with the highest score for `key`."""
+        hashed = _key_hash(key)
+        return max(
+            names, key=lambda name: (hashed * _name_hash(name) % _MODULUS, name), default=None
+        )
 
-    def _among(self, choice: Choice) -> Candidates:
+    def _build_candidates(self, choice: Choice) -> Candidates:
         membership, where = self._membership, choice.where
         claims = [membership.me, *membership.others()]
         tags = {claim.name: membership.tags.of(claim) for claim in claims} if choice != ANY else {}
-        held = {name: dict(pairs) for name, pairs in tags.items()}
-        weighs = {name: _weight(held[name].get(choice.weights)) for name in held}
+        tags_by_name = {name: dict(pairs) for name, pairs in tags.items()}
+        weights = {
+            name: _parse_weight(tags_by_name[name].get(choice.weights)) for name in tags_by_name
+        }
         names = sorted(
             claim.name
             for claim in claims
             if claim.state.running
-            and (choice == ANY or where.selects(claim.name, held[claim.name]))
-            and (not choice.weights or weighs[claim.name])
+            and (choice == ANY or where.selects(claim.name, tags_by_name[claim.name]))
+            and (not choice.weights or weights[claim.name])
         )
         if len(self._candidates) >= CHOICES_KEPT:
             self._candidates.clear()
-        self._candidates[choice] = made = candidates(
+        self._candidates[choice] = result = candidates(
             names,
-            [weighs[name] for name in names] if choice.weights else (),
-            [held[name].get(choice.zones, "") for name in names] if choice.zones else (),
+            [weights[name] for name in names] if choice.weights else (),
+            [tags_by_name[name].get(choice.zones, "") for name in names] if choice.zones else (),
         )
-        return made
+        return result
 
     def forget(self) -> None:
-        """The member table has changed, or the tags of a member."""
+        """Clear the caches after a change to the member table or to a member's tags."""
         self._version = self._membership.version
         self._candidates, self._owners = {}, {}
 
 
-def _spread(ranked: list[int], zones: list[str]) -> list[int]:
-    """The same members, so that each zone comes once before any comes again."""
-    rounds: dict[str, int] = {}
+def _spread_across_zones(ranked: list[int], zones: list[str]) -> list[int]:
+    """Reorder `ranked` so that every zone appears once before any zone repeats."""
+    zone_counts: dict[str, int] = {}
     order = []
-    for place, at in enumerate(ranked):
-        rounds[zones[at]] = nth = rounds.get(zones[at], 0) + 1
-        order.append((nth, place, at))
-    return [at for _, _, at in sorted(order)]
+    for rank, index in enumerate(ranked):
+        zone_counts[zones[index]] = nth = zone_counts.get(zones[index], 0) + 1
+        order.append((nth, rank, index))
+    return [index for _, _, index in sorted(order)]
 
 
-def _weight(text: str | None) -> float:
+def _parse_weight(text: str | None) -> float:
     try:
         weight = float(text or "")
     except ValueError:
@@ -177,14 +186,16 @@ def _weight(text: str | None) -> float:
     return weight if 0 < weight <= WEIGHT_MAX else 0.0
 
 
-def _hash(key: Value) -> int:
-    """An odd number, so that products with it have all numbers, of a size that Python is fast
-    with.
+def _key_hash(key: Value) -> int:
+    """Return a 30-bit odd hash of `key`.
+
+    Multiplying by an odd number permutes the scores modulo 2**32, and CPython multiplies fastest by
+    an integer of at most 30 bits.
     """
     data = b"\x01" + key.encode() if type(key) is str else b"\x02" + element_to_key(key)
     return int.from_bytes(blake2b(data, digest_size=4).digest(), "big") >> 2 | 1
 
 
 @lru_cache(4096)
-def _seed(name: str) -> int:
+def _name_hash(name: str) -> int:
     return int.from_bytes(blake2b(name.encode(), digest_size=4, person=b"member").digest(), "big")

@@ -1,16 +1,17 @@
-"""Presence: entries that belong to a member, and are there while it runs.
+"""Presence: entries that belong to a member and are visible only while the member is alive.
 
-A user who is connected to a server is an entry of that member. Entries are replicated like other
-data, each under the name of the boot that added it. Readers see those of the members that run by
-their own table. So when a member fails, its entries vanish with the verdict, without a message, and
-they are back when the same process is heard again. A restarted process is another boot, and begins
-with none.
+A typical entry is a user connected to a server. Entries are replicated like other data, under the
+replica ID of the process that added them. Each reader shows only the entries of members that are
+alive in its own member table. When a member fails, its entries therefore disappear as soon as the
+failure is declared, without any extra message, and they reappear if the same process recovers. A
+restarted process is a new replica and starts with no entries.
 
-Each `add` is an entry of its own, so one that was added twice stays until it was removed twice. A
-member can also remove an entry of another one: it writes "removed" there, and that one deletes it.
+Every `add` creates a separate entry, so a value that was added twice must be removed twice. A
+member can also remove another member's entry: it overwrites the entry with None, and the owner then
+deletes it.
 
-Entries of boots that are over are deleted by the first running member. If one of them was only cut
-off for so long that the others had forgotten it, it writes its entries again.
+The live member with the lowest name garbage-collects the entries of exited processes. If such a
+process was merely partitioned for so long that the cluster forgot it, it rewrites its entries.
 """
 
 from __future__ import annotations
@@ -27,24 +28,25 @@ from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import SECOND
 
 GRACE = 60 * SECOND
-"""How long an entry stays after no member is listed that has it. The record of a new member may
-come later than its data."""
+"""How long to retain entries whose replica is not in the member table. A new member's data may
+arrive before its claim.
+"""
 
-WRITTEN_AT_ONCE = 200
-"""The most entries that are deleted or written again in one step: some milliseconds."""
+MAX_WRITES_PER_SLICE = 200
+"""Maximum number of entries to delete or restore in one slice, which takes a few milliseconds."""
 
 
-class Held(NamedTuple):
-    """An entry of one member."""
+class PresenceEntry(NamedTuple):
+    """A presence entry as stored in the map."""
 
     topic: str
     entry: bytes
-    """Encoded like an element of a set, so that `1` and `True` are two entries."""
+    """Encoded like a set element, so that `1` and `True` are distinct entries."""
     data: Value
 
 
 class Presences:
-    """The entries of all members, by topic."""
+    """The presence entries of all members, indexed by topic."""
 
     def __init__(self, shared: Shared, store: Store, maps: InternalMaps) -> None:
         self._membership = shared.membership
@@ -52,54 +54,56 @@ class Presences:
         self._work = shared.work
         self._store = store
         self._maps = maps
-        self._map = maps.open("present", self._take_in)
-        self._mine: dict[str, Held] = {}
+        self._map = maps.open("present", self._on_entry_changed)
+        self._mine: dict[str, PresenceEntry] = {}
         """This member's own entries, by key."""
         self._added = 0
-        self._held: dict[str, dict[str, Held]] = {}
+        self._held: dict[str, dict[str, PresenceEntry]] = {}
         """All entries, by replica and key."""
         self._running: dict[str, str] = {}
-        """The names of the running members, by replica."""
+        """The names of the live members, by replica."""
         self._topics: dict[str, dict[bytes, dict[str, None]]] = {}
-        """The keys of the present entries, by topic and entry."""
+        """The keys of the visible entries, by topic and entry."""
         self._unsettled: dict[str, None] = {}
-        """The keys of own entries that another member has deleted or removed."""
+        """The keys of local entries that another member has deleted or marked as removed."""
         self._over: dict[str, int] = {}
-        """The replicas that no listed member has, and since when."""
+        """Replicas that belong to no listed member, each with the time this was first noticed."""
         self._followers: dict[str, dict[Callable[[bytes], None], None]] = {}
         self.version = -1
-        """The version of the member table that the present entries are of."""
-        self._whole = True
-        """Whether the tables above agree."""
-        self._stale = False
-        """Whether something has changed since `settle`."""
+        """The member table version that the visible entries reflect."""
+        self._is_consistent = True
+        """Whether the indexes above are consistent. An interrupt can leave them half updated."""
+        self._is_dirty = False
+        """Whether anything has changed since the last `settle`."""
 
-    # For users.
+    # Application interface.
 
     def add(self, topic: str, entry: Value, data: Value = None, *, always: bool = False) -> str:
-        """Add an entry of this member, with `always` also when it is full; returns the key under
-        which it is held.
-        """
-        held = Held(topic, element_to_key(entry), normalise(data))
+        """Add a local entry and return its key. With `always`, ignore the store's size limits."""
+        stored = PresenceEntry(topic, element_to_key(entry), normalise(data))
         self._added += 1
         key = f"{self._store.replica}/{self._added}"
-        self._mine[key] = held
+        self._mine[key] = stored
         try:
-            (self._map.keep if always else self._map.put)(key, [*held])
+            (self._map.keep if always else self._map.put)(key, [*stored])
         except BaseException:
             del self._mine[key]
             raise
         return key
 
     def replace(self, key: str, data: Value) -> None:
-        """Give an entry of this member other data, also when it is full."""
-        held = self._mine[key]._replace(data=normalise(data))
-        self._map.keep(key, [*held])
-        self._mine[key] = held
+        """Replace the data of the local entry `key`, ignoring the store's size limits."""
+        stored = self._mine[key]._replace(data=normalise(data))
+        self._map.keep(key, [*stored])
+        self._mine[key] = stored
 
     def remove(self, topic: str, entry: Value, data: Value = None) -> None:
-        """Remove an entry once: an own one, else one of another member; with `data`, one that has
-        this. `KeyError` when there is none.
+        """Remove one occurrence of `entry`, preferring an occurrence added by this member.
+
+        If `data` is not None, only occurrences with equal data match.
+
+        Raises:
+            KeyError: No occurrence matches.
         """
         self.refresh()
         keys = list(self._topics.get(topic, {}).get(element_to_key(entry), {}))
@@ -112,7 +116,7 @@ class Presences:
         self.withdraw(key)
 
     def withdraw(self, key: str) -> None:
-        """Remove the entry that is held under a key, if it is still there."""
+        """Remove the entry with `key`, if it still exists."""
         if key in self._mine:
             self._delete([key])
             self._mine.pop(key, None)
@@ -122,36 +126,38 @@ class Presences:
             self.refresh()
 
     def holds(self, key: str) -> bool:
-        """Whether this member has an entry under a key, and no other has removed it."""
+        """Return whether `key` is a local entry that has not been removed by any member."""
         return key in self._mine and (key not in self._map or self._map.get(key) is not None)
 
     def has(self, topic: str, entry: Value) -> bool:
         self.refresh()
         try:
             return element_to_key(entry) in self._topics.get(topic, {})
-        except (TypeError, ValueError):  # it cannot be an entry
+        # A value that cannot be encoded is never an entry.
+        except (TypeError, ValueError):
             return False
 
     def count(self, topic: str) -> int:
-        """The number of different entries."""
+        """Return the number of distinct entries in `topic`."""
         self.refresh()
         return len(self._topics.get(topic, {}))
 
     def topics(self) -> dict[str, int]:
-        """The topics that have entries, with the number of different ones."""
+        """Return the number of distinct entries in each non-empty topic."""
         self.refresh()
         return {topic: len(entries) for topic, entries in self._topics.items()}
 
     def entries(self, topic: str) -> list[Value]:
-        """The different entries, in canonical order."""
+        """Return the distinct entries in `topic`, in canonical order."""
         self.refresh()
         return [key_to_element(entry) for entry in sorted(self._topics.get(topic, {}))]
 
     def held(
         self, topic: str, only: bytes | None = None
     ) -> Iterator[tuple[str, str, Value, Value]]:
-        """The present entries, as often as they were added: key, member, entry, and data. `only`
-        is one entry, encoded like an element of a set.
+        """Yield `(key, member, entry, data)` for every occurrence of a visible entry in `topic`.
+
+        Pass an encoded entry as `only` to yield the occurrences of just this entry.
         """
         self.refresh()
         entries = self._topics.get(topic, {})
@@ -163,9 +169,7 @@ class Presences:
             yield key, self._running[replica], key_to_element(entry), data
 
     def follow(self, topic: str, follower: Callable[[bytes], None]) -> None:
-        """Call a function with each entry of a topic that may have come or gone, until it is let
-        go with `unfollow`.
-        """
+        """Call `follower` with each entry of `topic` that may have changed, until `unfollow`."""
         self._followers.setdefault(topic, {})[follower] = None
 
     def unfollow(self, topic: str, follower: Callable[[bytes], None]) -> None:
@@ -174,129 +178,135 @@ class Presences:
         if not followers:
             self._followers.pop(topic, None)
 
-    # Which entries are present.
+    # Index maintenance.
 
     def refresh(self) -> None:
-        """Take in what has changed in the data and in the member table."""
+        """Update the indexes with all changes to the map and the member table."""
         if not self._store.internal and self.version == self._membership.version:
             return
-        whole, self._whole = self._whole, False
-        if not whole:  # an interrupt came in the middle of this
+        was_consistent, self._is_consistent = self._is_consistent, False
+        # The previous refresh was interrupted, so rebuild the indexes from scratch.
+        if not was_consistent:
             self._held, self._topics, self._running, self.version = {}, {}, {}, -1
             for key in self._map:
-                self._take_in(key)
+                self._on_entry_changed(key)
         self._maps.tell()
         if self.version != self._membership.version:
             self._look_at_members()
-        self._whole = True
+        self._is_consistent = True
 
-    def _take_in(self, key: str | bytes) -> None:
-        """An entry may have changed."""
+    def _on_entry_changed(self, key: str | bytes) -> None:
+        """Reindex the map entry `key`, which may have changed."""
         if isinstance(key, bytes):
-            return  # no member writes such a key
-        self._stale = True
+            # Members write only string keys.
+            return
+        self._is_dirty = True
         self._work.add("presence")
         value = self._map.get(key)
-        fresh, replica = _parse(value), key.partition("/")[0]
+        new, replica = _parse(value), key.partition("/")[0]
         entries = self._held.setdefault(replica, {})
-        known = entries.pop(key, None)
-        if fresh is not None:
-            entries[key] = fresh
+        old = entries.pop(key, None)
+        if new is not None:
+            entries[key] = new
         if not entries:
             del self._held[replica]
-        if replica in self._running and known != fresh:
-            self._show(key, known, fresh)
-        if key in self._mine and fresh != self._mine[key]:
+        if replica in self._running and old != new:
+            self._show(key, old, new)
+        if key in self._mine and new != self._mine[key]:
             self._unsettled[key] = None
 
     def _look_at_members(self) -> None:
-        """The member table has changed: show and hide entries."""
+        """Show and hide entries after a change to the member table."""
         membership = self._membership
-        self.version, self._stale = membership.version, True
+        self.version, self._is_dirty = membership.version, True
         claims = (membership.me, *membership.others())
         running = {
             replica_name(claim.more): claim.name
             for claim in claims
-            if claim.more and claim.state.running  # this member may be leaving
+            # This member itself may be leaving.
+            if claim.more and claim.state.running
         }
-        before, self._running = self._running, running
-        for replica in before:
+        previous, self._running = self._running, running
+        for replica in previous:
             if replica not in running:
-                for key, held in self._held.get(replica, {}).items():
-                    self._show(key, held, None)
+                for key, stored in self._held.get(replica, {}).items():
+                    self._show(key, stored, None)
         for replica in running:
-            if replica not in before:
-                for key, held in self._held.get(replica, {}).items():
-                    self._show(key, None, held)
+            if replica not in previous:
+                for key, stored in self._held.get(replica, {}).items():
+                    self._show(key, None, stored)
 
-    def _show(self, key: str, known: Held | None, fresh: Held | None) -> None:
-        """A present entry has changed, come, or gone."""
-        if known is not None and (fresh is None or fresh[:2] != known[:2]):
-            keys = self._topics[known.topic][known.entry]
+    def _show(self, key: str, old: PresenceEntry | None, new: PresenceEntry | None) -> None:
+        """Replace `old` with `new` in the topic index and notify followers. Either may be None."""
+        if old is not None and (new is None or new[:2] != old[:2]):
+            keys = self._topics[old.topic][old.entry]
             del keys[key]
             if not keys:
-                del self._topics[known.topic][known.entry]
-                if not self._topics[known.topic]:
-                    del self._topics[known.topic]
-        if fresh is not None:
-            self._topics.setdefault(fresh.topic, {}).setdefault(fresh.entry, {})[key] = None
-        for held in (known, fresh):
-            if held is not None:
-                for follower in list(self._followers.get(held.topic, ())):
-                    follower(held.entry)
+                del self._topics[old.topic][old.entry]
+                if not self._topics[old.topic]:
+                    del self._topics[old.topic]
+        if new is not None:
+            self._topics.setdefault(new.topic, {}).setdefault(new.entry, {})[key] = None
+        for stored in (old, new):
+            if stored is not None:
+                for follower in list(self._followers.get(stored.topic, ())):
+                    follower(stored.entry)
 
-    # Upkeep.
+    # Restoration and garbage collection.
 
     def settle(self, now: int) -> None:
-        """Take in what has changed, and restore the entries that others have deleted."""
+        """Apply pending changes, restore deleted local entries, and schedule garbage collection."""
         self.refresh()
-        if not self._stale and not self._unsettled:  # what has changed is not of this map
+        # The change did not affect this map.
+        if not self._is_dirty and not self._unsettled:
             return
-        self._stale = False
+        self._is_dirty = False
         if self._unsettled and self._maps.may_write:
-            self._settle_own(now)
+            self._reconcile_local_entries(now)
         claims = self._membership.claims()
         listed = {replica_name(c.more) for c in claims if c.state is not State.LEFT}
-        over = [replica for replica in self._held if replica not in listed]
-        self._over = {replica: self._over.get(replica, now) for replica in over}
+        orphaned = [replica for replica in self._held if replica not in listed]
+        self._over = {replica: self._over.get(replica, now) for replica in orphaned}
         if self._over and "presence" not in self._timers:
-            self._timers.set("presence", min(self._over.values()) + GRACE, self._tidy)
+            self._timers.set("presence", min(self._over.values()) + GRACE, self._collect_garbage)
 
-    def _settle_own(self, now: int) -> None:
-        """Another member has deleted entries of this one, because it was away for long, or has
-        removed them.
+    def _reconcile_local_entries(self, now: int) -> None:
+        """Reconcile the local entries that another member has changed.
+
+        An entry marked as removed is deleted. An entry that was garbage-collected during a long
+        absence of this member is written again.
         """
-        for key in list(islice(self._unsettled, WRITTEN_AT_ONCE)):
-            held, value = self._mine.get(key), self._map.get(key)
-            if held is not None and key in self._map and value is None:
+        for key in list(islice(self._unsettled, MAX_WRITES_PER_SLICE)):
+            stored, value = self._mine.get(key), self._map.get(key)
+            if stored is not None and key in self._map and value is None:
                 del self._mine[key]
                 self._delete([key])
-            elif held is not None and value is None:
-                self._map.keep(key, [*held])
+            elif stored is not None and value is None:
+                self._map.keep(key, [*stored])
             self._unsettled.pop(key, None)
         if self._unsettled:
-            self._timers.set("presence, own", now + 1, self.settle)
+            self._timers.set("restore", now + 1, self.settle)
 
-    def _tidy(self, now: int) -> None:
-        """Delete entries of boots that are over. The other members leave that to the first one for
-        a while.
+    def _collect_garbage(self, now: int) -> None:
+        """Delete the entries of exited processes. The member with the lowest name acts first, and
+        the rest wait twice as long.
         """
         self.settle(now)
         me = self._membership.me.name
-        first = all(me < other.name for other in self._membership.others())
-        grace = GRACE if first else 2 * GRACE
+        is_first = all(me < other.name for other in self._membership.others())
+        grace = GRACE if is_first else 2 * GRACE
         due = [replica for replica, since in self._over.items() if now - since >= grace]
         keys = list(
-            islice((key for replica in due for key in self._held[replica]), WRITTEN_AT_ONCE)
+            islice((key for replica in due for key in self._held[replica]), MAX_WRITES_PER_SLICE)
         )
         may_write = self._maps.may_write
         if keys and may_write:
             self._delete(keys)
         if self._over:
-            wait = min(self._over.values()) + grace - now
+            delay = min(self._over.values()) + grace - now
             if due:
-                wait = 1 if may_write else SECOND
-            self._timers.set("presence", now + max(wait, 1), self._tidy)
+                delay = 1 if may_write else SECOND
+            self._timers.set("presence", now + max(delay, 1), self._collect_garbage)
 
     def _delete(self, keys: list[str]) -> None:
         """Delete entries without leaving a tombstone."""
@@ -304,12 +314,12 @@ class Presences:
         self.refresh()
 
 
-def _parse(value: Value) -> Held | None:
-    """An entry as it is in the map; None for one that was removed, or is malformed."""
+def _parse(value: Value) -> PresenceEntry | None:
+    """Parse a map value, or return None if it is marked as removed or is malformed."""
     if type(value) is list and len(value) == 3 and [*map(type, value[:2])] == [str, bytes]:
         try:
             key_to_element(value[1])
         except CrdtError:
             return None
-        return Held(*value)
+        return PresenceEntry(*value)
     return None

@@ -1,15 +1,18 @@
-"""Shares: exact limits, which no partition and no crash makes members exceed.
+"""Exact rate limiting, part two: spending quota, and borrowing unused quota from other members.
 
-The `quotas` divide the rate of a window among the members. Each uses its share by itself.
-When that is used up, it asks others for theirs. The giver subtracts what it gives before it
-answers, so a lost answer loses a part of the rate, and never doubles it. Questions have numbers.
-The giver answers a repeated one as before, and the asker takes each answer once.
+`quota_grants.py` divides the rate of each window among the members, so that no partition or crash
+can make the cluster exceed the limit. A member spends its *share* without coordination, and borrows
+from other members when the share is exhausted. The lender deducts the amount before responding, so
+a lost response wastes part of the rate but never duplicates it. Requests are numbered: the lender
+repeats its previous response to a retransmitted request, and the borrower applies each response
+only once.
 
-A hit is refused when no member that answers has anything left. The next ones in the same window are
-refused without a question, for a time that doubles: shares come back only when members do.
+A hit is rejected when no responding member has anything left. Further hits in the same window are
+then rejected locally, with exponential backoff, because more quota can appear only when an
+unreachable member returns.
 
-What is used in a window is kept until the window is over, and such a window is never used again, so
-a clock that goes back does no harm.
+Usage is retained until its window has ended, and a window whose usage was discarded is never used
+again, so a clock that goes back does no harm.
 """
 
 from __future__ import annotations
@@ -25,87 +28,89 @@ from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import ShareOf, ShareWanted
 
-from .quota_grants import APART, LATE, Quotas
+from .quota_grants import MAX_CLOCK_SKEW_NS, WINDOW_RETENTION_NS, Quotas
 
 KEYS_MAX = 2**16
-"""The most keys and windows of which a member knows what it has used: 15 MB. Beyond that it admits
-nothing for further keys."""
+"""Maximum number of (key, window) pairs whose usage is tracked, about 15 MB. Hits for further keys
+are rejected.
+"""
 
 QUESTIONS_MAX = 1024
-"""The most keys about which others are asked at a time; beyond that, hits are refused."""
+"""Maximum number of borrow requests in flight. Hits that would need a further request are
+rejected.
+"""
 
 ANSWERS_KEPT = 4096
-"""The most answers that are kept for a repeated question."""
+"""Maximum number of responses cached for retransmitted requests."""
 
-AGAIN = 100 * MILLISECOND
-"""The time after which a question is repeated."""
+RETRANSMIT_INTERVAL_NS = 100 * MILLISECOND
 
-TRIES = 20
-"""How often, at most: a member that does not answer has failed by then."""
+MAX_ATTEMPTS = 20
+"""Maximum number of attempts per request. By then, an unresponsive member has been declared
+failed.
+"""
 
-EMPTY = 50 * MILLISECOND
-"""The time for which hits are refused without a question when nobody had anything left."""
+INITIAL_BACKOFF_NS = 50 * MILLISECOND
+"""How long hits are rejected locally after no member had quota to lend. It doubles each time."""
 
-EMPTY_MAX = SECOND
-"""The longest such time; it doubles."""
+MAX_BACKOFF_NS = SECOND
 
 
 class Hit:
-    """A use that waits for others."""
+    """An attempt to use the limit, which may have to wait for other members."""
 
     __slots__ = ("admitted", "n", "notify")
 
     def __init__(self, n: int, notify: Callable[[], None]) -> None:
         self.n = n
         self.notify = notify
-        """Called when it is decided."""
+        """Called when the hit is admitted or rejected."""
         self.admitted: bool | None = None
-        """None until it is decided."""
+        """None while the decision is pending."""
 
     def decide(self, *, admitted: bool) -> None:
-        """This is the answer."""
         self.admitted = admitted
         self.notify()
 
 
 class Share:
-    """What this member has of one key in one window."""
+    """This member's usage of a key in a window."""
 
-    __slots__ = ("empty", "key", "length", "pause", "question", "used", "window")
+    __slots__ = ("backoff", "backoff_period", "key", "length", "request", "used", "window")
 
     def __init__(self, key: bytes, window: int, length: int) -> None:
         self.key = key
         self.window = window
         self.length = length
         self.used = 0
-        """What it has used and given away, less what it was given."""
-        self.question: ShareQuestion | None = None
-        """A question for more, for which hits wait."""
-        self.empty = 0, 0
-        """The time in which nobody is asked again, by the wall clock."""
-        self.pause = EMPTY
+        """The amount spent or lent, minus the amount borrowed."""
+        self.request: BorrowRequest | None = None
+        """The borrow request that hits are currently waiting for."""
+        self.backoff_period = 0, 0
+        """The wall-clock interval during which no borrow requests are sent."""
+        self.backoff = INITIAL_BACKOFF_NS
 
 
-class ShareQuestion:
-    """A question for more of one key, and the hits that wait for its answers."""
+class BorrowRequest:
+    """A request to borrow quota for a key, and the hits waiting for the responses."""
 
-    __slots__ = ("asked", "hits", "more", "rest", "share", "tries", "wanted")
+    __slots__ = ("asked", "hits", "may_have_more", "remaining_members", "share", "tries", "wanted")
 
     def __init__(self, share: Share, wanted: ShareWanted, members: list[str]) -> None:
         self.share = share
         self.wanted = wanted
-        self.rest = members
-        """The members that are still to be asked."""
+        self.remaining_members = members
+        """The members that have not been sent the request yet."""
         self.asked: dict[str, None] = {}
-        """Those that have not answered yet."""
+        """The members whose responses are pending."""
         self.hits: list[Hit] = []
-        self.more = False
-        """Whether one of them may have more."""
+        self.may_have_more = False
+        """Whether any lender may have more to lend."""
         self.tries = 0
 
 
 class Shares:
-    """The exact limits of one member."""
+    """Admits or rejects this member's hits against exact rate limits."""
 
     def __init__(self, shared: Shared, store: Store, quotas: Quotas) -> None:
         self._shared = shared
@@ -116,18 +121,21 @@ class Shares:
         self._quotas = quotas
         self._shares: dict[tuple[bytes, int], Share] = {}
         self._over = 0
-        """When the last window ended of which it was forgotten what was used."""
-        self._questions: dict[int, ShareQuestion] = {}
-        """By number, until all that were asked have answered."""
+        """The end of the latest window whose usage has been discarded."""
+        self._questions: dict[int, BorrowRequest] = {}
+        """The borrow requests with pending responses, by number."""
         self._number = 0
         self._answers: OrderedDict[tuple[bytes, int], int] = OrderedDict()
-        """What was given, by the process that asked and the number of its question."""
+        """The amounts lent, by the borrower's replica and request number."""
 
-    # For users.
+    # Application interface.
 
     def take(self, key: bytes, length: int, rate: int, n: int) -> bool | None:
-        """Use this member's own share. False when the limit is reached, as far as it knows, or this
-        member is not ready; None when others have to be asked.
+        """Try to spend `n` from the local share, without contacting other members.
+
+        Returns:
+            True if the hit is admitted. False if the limit is known to be reached or this member is
+            not ready. None if the decision requires other members.
         """
         if not self._shared.readiness.ready:
             return False
@@ -135,61 +143,65 @@ class Shares:
         share = self._share(key, wall // length, length)
         if share is None or n > rate:
             return False
-        if share.question is not None or not self._quotas.is_settled((length, share.window)):
+        if share.request is not None or not self._quotas.is_decided((length, share.window)):
             return None
-        if n <= self._left(share, rate):
+        if n <= self._remaining(share, rate):
             share.used += n
             return True
-        return False if share.empty[0] <= wall < share.empty[1] else None
+        return False if share.backoff_period[0] <= wall < share.backoff_period[1] else None
 
     def left(self, key: bytes, length: int, rate: int) -> int:
-        """What is left of this member's own share."""
+        """Return the unspent part of the local share in the current window."""
         window = self._wall() // length
         share = self._shares.get((key, window)) or Share(key, window, length)
-        quotas = self._quotas.hoped_for((length, window))
-        return max(0, self._left(share, rate, quotas))
+        quotas = self._quotas.expected_quotas((length, window))
+        return max(0, self._remaining(share, rate, quotas))
 
     def hit(
         self, key: bytes, length: int, rate: int, n: int, now: int, notify: Callable[[], None]
     ) -> Hit:
-        """Use this member's share, and those of others when that is used up."""
+        """Spend `n`, borrowing if necessary, and call `notify` when the hit is decided."""
         hit = Hit(n, notify)
-        self._enter(hit, key, length, rate, now)
+        self._submit(hit, key, length, rate, now)
         return hit
 
     def give_up(self, hit: Hit) -> None:
-        """Nobody waits for this one any more: it is not admitted."""
+        """Reject a pending hit whose caller has stopped waiting."""
         if hit.admitted is None:
             hit.admitted = False
 
-    def _enter(self, hit: Hit, key: bytes, length: int, rate: int, now: int) -> None:
-        """Decide a hit, or let it wait for others."""
+    def _submit(self, hit: Hit, key: bytes, length: int, rate: int, now: int) -> None:
+        """Decide `hit` now, or queue it behind a quota grant or a borrow request."""
         taken = self.take(key, length, rate, hit.n)
         share = self._shares.get((key, self._wall() // length))
         if taken is None and share is not None:
             window = length, share.window
-            if not self._quotas.is_settled(window):
-                then = partial(self._enter, hit, key, length, rate)
-                self._quotas.settle(window, now, then)
+            if not self._quotas.is_decided(window):
+                retry = partial(self._submit, hit, key, length, rate)
+                self._quotas.acquire(window, now, retry)
                 return
-            if share.question is None and len(self._questions) < QUESTIONS_MAX:
-                self._ask(share, rate, hit.n, now)
-            if share.question is not None:
-                share.question.hits.append(hit)
+            if share.request is None and len(self._questions) < QUESTIONS_MAX:
+                self._borrow(share, rate, hit.n, now)
+            if share.request is not None:
+                share.request.hits.append(hit)
                 return
         hit.decide(admitted=taken is True)
 
-    # Shares.
+    # Share accounting.
 
     def _share(self, key: bytes, window: int, length: int) -> Share | None:
-        """The share of a key in a window; None when that is over, or there is no room."""
+        """Return the share of `key` in `window`, or None if the window is over or the table is
+        full.
+        """
         share = self._shares.get((key, window))
         if share is None:
             now = self._wall()
+            # Amortize the cleanup: each new share examines the two oldest, and requeues them if
+            # they are still needed.
             for old in list(islice(self._shares, 2)):
                 known = self._shares.pop(old)
                 end = (known.window + 1) * known.length
-                if now < end + LATE:
+                if now < end + WINDOW_RETENTION_NS:
                     self._shares[old] = known
                 else:
                     self._over = max(self._over, end)
@@ -198,120 +210,127 @@ class Shares:
             share = self._shares[key, window] = Share(key, window, length)
         return share
 
-    def _left(self, share: Share, rate: int, quotas: list[int] | None = None) -> int:
-        """What is left of a share."""
+    def _remaining(self, share: Share, rate: int, quotas: list[int] | None = None) -> int:
+        """Return the unspent part of `share`."""
         members = len(self._quotas.names)
         if quotas is None:
             quotas = self._quotas.held((share.length, share.window))
-        # What cannot be divided is for the first quotas, which are others for each key and window.
-        first = share.key[0] + share.window
-        parts = [(rate + (quota + first) % members) // members for quota in quotas]
+        # Rotate the remainder of the division among the quotas, depending on the key and window.
+        rotation = share.key[0] + share.window
+        parts = [(rate + (quota + rotation) % members) // members for quota in quotas]
         return sum(parts) - share.used
 
-    # Questions to others.
+    # Borrowing and lending.
 
-    def _ask(self, share: Share, rate: int, n: int, now: int) -> None:
-        """Begin to ask others, if there are any."""
-        names, first = self._quotas.names, share.key[0] + share.window
+    def _borrow(self, share: Share, rate: int, n: int, now: int) -> None:
+        """Start a borrow request, if there are other members."""
+        names, rotation = self._quotas.names, share.key[0] + share.window
         others = [claim.name for claim in self._membership.others()]
         if not others:
             return
-        # First the one that probably has something, then all others at once.
-        likely = {name: (quota + first) % len(names) for quota, name in enumerate(names)}
+        # Try the member most likely to have quota first, and then all the rest concurrently.
+        likely = {name: (quota + rotation) % len(names) for quota, name in enumerate(names)}
         others.sort(key=lambda name: -likely.get(name, -1))
         self._number += 1
-        number, replica, lacking = self._number, self._quotas.replica, n - self._left(share, rate)
+        number, replica = self._number, self._quotas.replica
+        shortfall = n - self._remaining(share, rate)
         wanted = ShareWanted(
-            replica, number, share.key, share.length, share.window, rate, max(1, min(n, lacking))
+            replica, number, share.key, share.length, share.window, rate, max(1, min(n, shortfall))
         )
-        share.question = self._questions[number] = ShareQuestion(share, wanted, others)
-        self._send(share.question, others[:1], now)
+        share.request = self._questions[number] = BorrowRequest(share, wanted, others)
+        self._send(share.request, others[:1], now)
 
-    def _send(self, question: ShareQuestion, names: list[str], now: int) -> None:
-        question.rest = [name for name in question.rest if name not in names]
+    def _send(self, request: BorrowRequest, names: list[str], now: int) -> None:
+        request.remaining_members = [
+            name for name in request.remaining_members if name not in names
+        ]
         for name in names:
             known = self._membership.get(name)
             if known is not None and known.state.running:
-                question.asked[name] = None
-                self._outbox.send_message(known, question.wanted)
+                request.asked[name] = None
+                self._outbox.send_message(known, request.wanted)
         if "shares" not in self._timers:
-            self._timers.set("shares", now + AGAIN, self._look)
+            self._timers.set("shares", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
 
-    def _look(self, now: int) -> None:
-        """Repeat the questions that have no answer, and stop waiting for members that are gone."""
-        for question in list(self._questions.values()):
-            question.tries += 1
-            asked, question.asked = list(question.asked), {}
-            if question.tries < TRIES:
-                self._send(question, asked, now)
-            self._settle(question, now)
+    def _retransmit(self, now: int) -> None:
+        """Retransmit the pending requests, and stop waiting for members that are gone."""
+        for request in list(self._questions.values()):
+            request.tries += 1
+            asked, request.asked = list(request.asked), {}
+            if request.tries < MAX_ATTEMPTS:
+                self._send(request, asked, now)
+            self._resolve_hits(request, now)
         if self._questions:
-            self._timers.set("shares", now + AGAIN, self._look)
+            self._timers.set("shares", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
 
-    def _settle(self, question: ShareQuestion, now: int) -> None:
-        """Admit the hits that there is enough for; ask on, or refuse the others."""
-        share, wanted = question.share, question.wanted
+    def _resolve_hits(self, request: BorrowRequest, now: int) -> None:
+        """Admit the waiting hits that fit the share. Borrow more for the rest, or reject them."""
+        share, wanted = request.share, request.wanted
         wall = self._wall()
-        waiting = [hit for hit in question.hits if hit.admitted is None]
-        moved = waiting if wall // share.length != share.window else []  # another window has begun
-        question.hits = [] if moved else waiting
-        while question.hits and question.hits[0].n <= self._left(share, wanted.rate):
-            share.used += question.hits[0].n
-            question.hits.pop(0).decide(admitted=True)
-        if question.hits and question.rest:
-            self._send(question, question.rest, now)
-        if share.question is question and not (question.hits and question.asked):
-            share.question = None
-        if not question.asked:
-            del self._questions[question.wanted.number]
-            if question.hits and question.more:
-                self._ask(share, wanted.rate, question.hits[0].n, now)
-            if share.question is not None:
-                share.question.hits += question.hits
-            elif question.hits:
-                share.empty = wall, wall + share.pause
-                share.pause = min(2 * share.pause, EMPTY_MAX)
-                for hit in question.hits:
+        waiting = [hit for hit in request.hits if hit.admitted is None]
+        # If a new window has begun, the waiting hits start over in the new window.
+        moved = waiting if wall // share.length != share.window else []
+        request.hits = [] if moved else waiting
+        while request.hits and request.hits[0].n <= self._remaining(share, wanted.rate):
+            share.used += request.hits[0].n
+            request.hits.pop(0).decide(admitted=True)
+        if request.hits and request.remaining_members:
+            self._send(request, request.remaining_members, now)
+        if share.request is request and not (request.hits and request.asked):
+            share.request = None
+        if not request.asked:
+            del self._questions[request.wanted.number]
+            if request.hits and request.may_have_more:
+                self._borrow(share, wanted.rate, request.hits[0].n, now)
+            if share.request is not None:
+                share.request.hits += request.hits
+            elif request.hits:
+                share.backoff_period = wall, wall + share.backoff
+                share.backoff = min(2 * share.backoff, MAX_BACKOFF_NS)
+                for hit in request.hits:
                     hit.decide(admitted=False)
         for hit in moved:
-            self._enter(hit, share.key, share.length, wanted.rate, now)
+            self._submit(hit, share.key, share.length, wanted.rate, now)
 
     def on_share(self, message: ShareOf, sender: Claim, now: int) -> None:
-        """Another member answers."""
-        question = self._questions.get(message.number)
-        if question is None or message.replica != self._quotas.replica:
+        """Credit the amount that `sender` has lent to this member."""
+        request = self._questions.get(message.number)
+        if request is None or message.replica != self._quotas.replica:
             return
-        if sender.name in question.asked:
-            del question.asked[sender.name]
-            question.share.used -= message.n
-            question.more |= message.n >= question.wanted.n
-            self._settle(question, now)
+        if sender.name in request.asked:
+            del request.asked[sender.name]
+            request.share.used -= message.n
+            request.may_have_more |= message.n >= request.wanted.n
+            self._resolve_hits(request, now)
 
     def on_wanted(self, message: ShareWanted, sender: Claim, now: int) -> None:
-        """Another member asks for a part of our share, of which we may know nothing yet."""
+        """Serve a borrow request, first acquiring this member's quota for the window if needed."""
         window = message.length, message.window
-        if self._quotas.names and not self._quotas.is_settled(window):
-            self._quotas.settle(window, now, partial(self.on_wanted, message, sender))
+        if self._quotas.names and not self._quotas.is_decided(window):
+            self._quotas.acquire(window, now, partial(self.on_wanted, message, sender))
             return
-        asked = message.replica, message.number
-        if asked not in self._answers:
-            self._answers[asked] = self._give(message)
+        request_id = message.replica, message.number
+        if request_id not in self._answers:
+            self._answers[request_id] = self._give(message)
             if len(self._answers) > ANSWERS_KEPT:
                 self._answers.popitem(last=False)
-        answer = ShareOf(message.replica, message.number, self._answers[asked])
-        self._outbox.send_message(sender, answer)
+        response = ShareOf(message.replica, message.number, self._answers[request_id])
+        self._outbox.send_message(sender, response)
 
     def _give(self, message: ShareWanted) -> int:
-        """Give a part of our share away."""
+        """Deduct a loan from the local share, and return the amount."""
         begin = message.window * message.length
-        if not begin - APART <= self._wall() < begin + message.length + APART:
-            return 0  # one of the two clocks is wrong, so the hits would fall into another window
+        end = begin + message.length
+        if not begin - MAX_CLOCK_SKEW_NS <= self._wall() < end + MAX_CLOCK_SKEW_NS:
+            # One of the two clocks is wrong, so the hits would land in a different window.
+            return 0
         share = self._share(message.key, message.window, message.length)
         if share is None or not self._quotas.names:
             return 0
-        if share.question is not None and self._quotas.replica < message.replica:
-            return 0  # both lack something: one of the two gets all that there is
-        left = max(0, self._left(share, message.rate))
-        given = min(left, max(message.n, left // len(self._quotas.names)))
-        share.used += given
-        return given
+        if share.request is not None and self._quotas.replica < message.replica:
+            # Both members are borrowing. Break the tie so that one of them gets all that is left.
+            return 0
+        left = max(0, self._remaining(share, message.rate))
+        amount = min(left, max(message.n, left // len(self._quotas.names)))
+        share.used += amount
+        return amount

@@ -1,29 +1,31 @@
-"""Quotas: which process has which part of an exact limit.
+"""Exact rate limiting, part one: granting quotas to processes by majority vote.
 
-The configuration names the expected members, and each name has a *quota*, an equal part of the rate
-of every exact limit. A process has a quota in a window if more than half of the expected members
-have *promised* it. That takes a round trip when the window is used for the first time. A limit that
-is not used costs nothing.
+The configuration lists the expected members, and each name has a *quota*: an equal fraction of the
+rate of every exact limit. A process holds a quota in a window once more than half of the expected
+members have *promised* the quota to it. This takes a round trip the first time the window is used.
+An unused limit costs nothing.
 
-No quota of a window ever has two processes, because
+Two processes never hold the same quota in the same window, because:
 
-* a member promises a quota of a window once, and never takes that back,
-* any two majorities share a member, and
-* a process that has just started does not know what an earlier one of its name has promised. So it
-  promises nothing for windows that the earlier one may have known: those that begin up to
-  `UNKNOWN` after its own start.
+* A member promises each quota of a window only once, and never revokes a promise.
+* Any two majorities have a member in common.
+* A newly started process does not know what its predecessor promised. It therefore makes no
+  promises for windows the predecessor may have known, which are the windows beginning up to
+  `STARTUP_EMBARGO_NS` after the start.
 
-The last rule needs clocks that are about right. So members whose clocks differ by more than `APART`
-promise each other nothing: a clock that is wrong costs its member its quota, and no limit is
-exceeded. That could happen only if most clocks went back together, while members restart.
+The last rule requires roughly correct clocks, so members whose clocks differ by more than
+`MAX_CLOCK_SKEW_NS` make no promises to each other. A wrong clock costs its member the quota, but
+does not cause a limit to be exceeded. That could happen only if most clocks went back together
+while members were restarting.
 
-Members whose configurations name other members are in another *group*, and promise each other
-nothing either. Two lists that differ by one name cannot both have a majority in one window.
+Members configured with different lists of names are in different *groups*, and make no promises to
+each other either. Two lists that differ by a single name cannot both have a majority in the same
+window.
 
-A process is known by the random name of its replica, so a restarted one does not inherit what the
-former has used up. The quota of a member that has failed goes to the next one by name, in windows
-for which the former one had not asked. A side without a majority gets no quotas, and goes on with
-those that it has until their windows end.
+A process is identified by its random replica ID, so a restarted process cannot reuse a quota its
+predecessor has spent. The quota of a failed member goes to the next member by name, in windows for
+which the failed member had not requested it. The minority side of a partition gets no new quotas,
+but keeps its current quotas until their windows end.
 """
 
 from __future__ import annotations
@@ -41,46 +43,52 @@ from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import HASH_BYTES, QuotasOf, QuotasWanted
 
-APART = SECOND
-"""The most that the clocks of two members differ if they promise each other quotas: far more than
-those of healthy machines do. A window may begin so much ahead of a member's clock."""
+MAX_CLOCK_SKEW_NS = SECOND
+"""Maximum clock difference between members that promise quotas to each other, far more than on
+healthy hosts. A window may begin this far ahead of a member's clock.
+"""
 
-UNKNOWN = 3 * APART
-"""The time after a start in which windows begin that an earlier process may have known: its clock,
-and ours, may each have differed from that of the asker."""
+STARTUP_EMBARGO_NS = 3 * MAX_CLOCK_SKEW_NS
+"""Windows that begin within this time after startup may have been known to the previous process.
+Its clock and the local clock may each have differed from the requester's.
+"""
 
-AGAIN = 100 * MILLISECOND
-"""The time after which members are asked again that have not answered."""
+RETRANSMIT_INTERVAL_NS = 100 * MILLISECOND
 
-TRIES = 5
-"""How often, at most. Then a hit goes on without the quota."""
+MAX_ATTEMPTS = 5
+"""Maximum number of attempts per ballot. After the last attempt, a hit proceeds without the
+quota.
+"""
 
-PAUSE = SECOND
-"""The time after which members that did not promise are asked once more."""
+BALLOT_BACKOFF_NS = SECOND
+"""How long to wait after a failed ballot before starting a new ballot."""
 
-LATE = 10 * SECOND
-"""How long a window is kept after its end, for members with slow clocks."""
+WINDOW_RETENTION_NS = 10 * SECOND
+"""How long a window is retained after it ends, for members with slow clocks."""
 
 WINDOWS_MAX = 4096
-"""The most windows in which a member has quotas, or has promised some. In further ones it has none,
-and promises none."""
+"""Maximum number of windows in which a member holds or has promised quotas. In further windows it
+neither holds nor promises any.
+"""
 
-WAITING_MAX = 1024
-"""The most hits and questions that wait for a quota in one window; further ones get no answer."""
+MAX_WAITERS_PER_BALLOT = 1024
+"""Maximum number of hits and borrow requests waiting for a ballot. Any more are dropped without a
+response.
+"""
 
 V = TypeVar("V")
 
 Window = tuple[int, int]
-"""A window of the wall clock: its length in nanoseconds, and its number from 1970 on."""
+"""A wall-clock window: its length in nanoseconds, and its index since the Unix epoch."""
 
-Then = Callable[[int], None]
-"""Called with the time when it is known whether this process has its quota."""
+BallotCallback = Callable[[int], None]
+"""Called with the current time once a ballot is decided."""
 
 
 class Ballot:
-    """The promises of others to this process in one window."""
+    """The promises this process has collected for a window."""
 
-    __slots__ = ("answered", "expires", "pause", "tries", "votes", "waiting", "won")
+    __slots__ = ("answered", "backoff_period", "expires", "tries", "votes", "waiting", "won")
 
     def __init__(self, wanted: list[int], expires: int) -> None:
         self.expires = expires
@@ -89,15 +97,15 @@ class Ballot:
         """The members that have promised each quota."""
         self.answered: dict[str, None] = {}
         self.won: list[int] = []
-        """The quotas that this process has."""
-        self.waiting: list[Then] = []
+        """The quotas this process holds."""
+        self.waiting: list[BallotCallback] = []
         self.tries = 0
-        self.pause = 0, 0
-        """The time in which nobody is asked again, by the wall clock."""
+        self.backoff_period = 0, 0
+        """The wall-clock interval during which no new ballot is started."""
 
 
 class Quotas:
-    """What one member has promised, and the quotas that it has."""
+    """Acquires quotas for this process, and votes on the requests of other members."""
 
     def __init__(
         self,
@@ -115,65 +123,68 @@ class Quotas:
         self.replica = self._membership.me.more[:REPLICA_BYTES]
         self._ballots: dict[Window, Ballot] = {}
         self._promised: dict[Window, dict[int, bytes]] = {}
-        """The process that each quota was promised to."""
+        """The replica to which each quota was promised, by window."""
         self._over = 0
-        """When the last window ended whose promises were forgotten."""
+        """The end of the latest window whose promises have been discarded."""
         self._begin()
 
     def expect(self, expected: Expected) -> None:
-        """These are all members; it has to be said before any quota is needed."""
+        """Set the expected members. Call this before any quota is needed."""
         if expected is None or isinstance(expected, int):
             expected = ()
         self.names = tuple(sorted({*expected}))
-        """Their names, by the number of the quota."""
+        """The names of the expected members, indexed by quota number."""
         self._group = blake2b(pack([*self.names]), digest_size=HASH_BYTES).digest()
 
     def _begin(self) -> None:
-        """This process begins to promise under its name."""
+        """Start voting under the member's current name, after an embargo."""
         self._name = self._membership.me.name
-        self._since = self._uptime() + UNKNOWN
-        """Nothing is promised for windows that began before this uptime. The wall clock cannot
-        measure that: it may be wrong at the start, and be corrected later."""
+        self._since = self._uptime() + STARTUP_EMBARGO_NS
+        """No promises are made for windows that began before this uptime. The wall clock is
+        unsuitable here, because it may be wrong at startup and corrected later.
+        """
 
-    # The quotas of this process.
+    # Acquiring quotas.
 
-    def hoped_for(self, window: Window) -> list[int]:
-        """The quotas that this process has in a window, or will get if nothing is wrong."""
+    def expected_quotas(self, window: Window) -> list[int]:
+        """Return the quotas this process holds in `window`, or expects to be granted."""
         if window in self._ballots or self._membership.me.name not in self.names:
             return self.held(window)
         return [self.names.index(self._membership.me.name)]
 
     def held(self, window: Window) -> list[int]:
-        """The quotas that this process has in a window."""
+        """Return the quotas this process holds in `window`."""
         ballot = self._ballots.get(window)
         return [] if ballot is None or self._uptime() >= ballot.expires else ballot.won
 
-    def is_settled(self, window: Window) -> bool:
-        """Whether it is known if this process has its quota in a window."""
+    def is_decided(self, window: Window) -> bool:
+        """Return whether it is known if this process holds its quota in `window`."""
         if self._membership.me.name not in self.names:
             return True
         ballot = self._ballots.get(window)
         if ballot is None:
             return len(self._ballots) >= WINDOWS_MAX
-        return bool(ballot.won) or ballot.pause[0] <= self._wall() < ballot.pause[1]
+        return (
+            bool(ballot.won) or ballot.backoff_period[0] <= self._wall() < ballot.backoff_period[1]
+        )
 
-    def settle(self, window: Window, now: int, then: Then) -> None:
-        """Ask for our quota in a window, and call this when it is known if we have it."""
+    def acquire(self, window: Window, now: int, on_decided: BallotCallback) -> None:
+        """Request this process's quotas in `window`, and call `on_decided` after the ballot."""
         ballot = self._ballots.get(window)
         if ballot is not None and ballot.waiting:
-            if len(ballot.waiting) < WAITING_MAX:
-                ballot.waiting.append(then)
+            if len(ballot.waiting) < MAX_WAITERS_PER_BALLOT:
+                ballot.waiting.append(on_decided)
             return
-        self._forget()
-        expires = self._uptime() + (window[1] + 1) * window[0] - self._wall() + APART
-        ballot = self._ballots[window] = Ballot(self._needed(), expires)
-        ballot.waiting.append(then)
+        self._discard_expired()
+        expires = self._uptime() + (window[1] + 1) * window[0] - self._wall() + MAX_CLOCK_SKEW_NS
+        ballot = self._ballots[window] = Ballot(self._quotas_to_request(), expires)
+        ballot.waiting.append(on_decided)
         promised = self._promise(window, self.replica, [*ballot.votes], self._wall())
         self._count(ballot, promised, self._membership.me.name)
-        self._ask(window, ballot, now)
+        self._send_requests(window, ballot, now)
 
-    def _needed(self) -> list[int]:
-        """Our own quota, and those of the failed members whose names precede ours."""
+    def _quotas_to_request(self) -> list[int]:
+        """Return this member's quota and the quotas of the failed members directly before it."""
         names = self.names
         running = {claim.name for claim in self._membership.others()}
         needed = [names.index(self._membership.me.name)]
@@ -183,33 +194,33 @@ class Quotas:
             needed.append(before)
         return needed
 
-    def _ask(self, window: Window, ballot: Ballot, now: int) -> None:
-        """Ask those that have not answered, or go on when there is nobody left to ask."""
+    def _send_requests(self, window: Window, ballot: Ballot, now: int) -> None:
+        """Send the request to members that have not responded, or finish the ballot."""
         ballot.tries += 1
-        wall, asked = self._wall(), False
+        wall, has_pending = self._wall(), False
         for other in self._membership.others():
             if other.name in self.names and other.name not in ballot.answered:
-                asked = True
-                if ballot.tries <= TRIES:
+                has_pending = True
+                if ballot.tries <= MAX_ATTEMPTS:
                     wanted = QuotasWanted(
                         self._group, *window, self.replica, tuple(ballot.votes), wall
                     )
                     self._outbox.send_message(other, wanted)
-        if ballot.won or not asked or ballot.tries > TRIES:
-            self._go_on(ballot, now)
+        if ballot.won or not has_pending or ballot.tries > MAX_ATTEMPTS:
+            self._finish_ballot(ballot, now)
         elif "quotas" not in self._timers:
-            self._timers.set("quotas", now + AGAIN, self._look)
+            self._timers.set("quotas", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
 
-    def _look(self, now: int) -> None:
-        """Repeat the questions that have no answer."""
+    def _retransmit(self, now: int) -> None:
+        """Retransmit the requests of all undecided ballots."""
         for window, ballot in list(self._ballots.items()):
             if ballot.waiting:
-                self._ask(window, ballot, now)
+                self._send_requests(window, ballot, now)
         if any(ballot.waiting for ballot in self._ballots.values()):
-            self._timers.set("quotas", now + AGAIN, self._look)
+            self._timers.set("quotas", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
 
     def _count(self, ballot: Ballot, quotas: list[int], name: str) -> None:
-        """A member has promised us these quotas."""
+        """Record that member `name` has promised `quotas` to this process."""
         ballot.answered[name] = None
         for quota in quotas:
             votes = ballot.votes.get(quota, {})
@@ -217,68 +228,71 @@ class Quotas:
             if 2 * len(votes) > len(self.names) and quota not in ballot.won:
                 ballot.won.append(quota)
 
-    def _go_on(self, ballot: Ballot, now: int) -> None:
-        """It is known whether we have our quota."""
+    def _finish_ballot(self, ballot: Ballot, now: int) -> None:
+        """Mark `ballot` as decided and run its callbacks."""
         wall = self._wall()
-        ballot.pause = wall, wall + PAUSE
+        ballot.backoff_period = wall, wall + BALLOT_BACKOFF_NS
         waiting, ballot.waiting = ballot.waiting, []
-        for then in waiting:
-            then(now)
+        for on_decided in waiting:
+            on_decided(now)
 
     def on_quotas(self, message: QuotasOf, sender: Claim, now: int) -> None:
-        """Another member has promised us quotas, or none."""
+        """Count the promises in a response, which may contain none."""
         ballot = self._ballots.get((message.length, message.window))
-        known = message.group == self._group and message.replica == self.replica
-        if ballot is not None and known and sender.name in self.names:
+        is_for_this_process = message.group == self._group and message.replica == self.replica
+        if ballot is not None and is_for_this_process and sender.name in self.names:
             self._count(ballot, [*message.quotas], sender.name)
             others = self._membership.others()
-            left = [o for o in others if o.name in self.names and o.name not in ballot.answered]
-            if ballot.waiting and (ballot.won or not left):
-                self._go_on(ballot, now)
+            pending = [o for o in others if o.name in self.names and o.name not in ballot.answered]
+            if ballot.waiting and (ballot.won or not pending):
+                self._finish_ballot(ballot, now)
 
-    # Promises to others.
+    # Voting.
 
     def _promise(self, window: Window, replica: bytes, quotas: list[int], clock: int) -> list[int]:
-        """Promise quotas to a process whose clock shows this, and return those that it has."""
+        """Promise the available `quotas` to `replica`, whose wall clock reads `clock`, and return
+        the quotas now promised to it.
+        """
         wall, (length, number) = self._wall(), window
-        if self._name != self._membership.me.name:  # another process had the new name before
+        # This member was renamed, and an earlier process may have voted under the new name.
+        if self._name != self._membership.me.name:
             self._begin()
-        if self._name not in self.names or abs(clock - wall) > APART:
+        if self._name not in self.names or abs(clock - wall) > MAX_CLOCK_SKEW_NS:
             return []
         begin, end = number * length, (number + 1) * length
         since = wall - (self._uptime() - self._since)
-        if not since < begin <= wall + APART or end <= max(self._over, wall - LATE):
+        if not since < begin <= wall + MAX_CLOCK_SKEW_NS or end <= max(
+            self._over, wall - WINDOW_RETENTION_NS
+        ):
             return []
         if window not in self._promised:
-            self._forget()
+            self._discard_expired()
             if len(self._promised) >= WINDOWS_MAX:
                 return []
         promised = self._promised.setdefault(window, {})
         return [quota for quota in quotas if promised.setdefault(quota, replica) == replica]
 
-    def _forget(self) -> None:
-        """Drop what is over, a little with each new window. What was promised once is never
-        promised again.
-        """
-        drop_old(self._ballots, self._wall())
-        self._over = max(self._over, drop_old(self._promised, self._wall()))
+    def _discard_expired(self) -> None:
+        """Discard a few expired windows. A discarded window is never promised again."""
+        drop_expired_windows(self._ballots, self._wall())
+        self._over = max(self._over, drop_expired_windows(self._promised, self._wall()))
 
     def on_wanted(self, message: QuotasWanted, sender: Claim) -> None:
-        """Another member asks for quotas."""
+        """Vote on a quota request from `sender`."""
         if message.group == self._group and max(message.quotas, default=0) < len(self.names):
             window = message.length, message.window
             quotas = self._promise(window, message.replica, [*message.quotas], message.clock)
-            answer = QuotasOf(self._group, *window, message.replica, tuple(quotas))
-            self._outbox.send_message(sender, answer)
+            response = QuotasOf(self._group, *window, message.replica, tuple(quotas))
+            self._outbox.send_message(sender, response)
 
 
-def drop_old(kept: dict[Window, V], wall: int) -> int:
-    """Look at some windows, and drop those that are over; returns when the last of these ended."""
+def drop_expired_windows(windows: dict[Window, V], wall: int) -> int:
+    """Drop the expired windows among the oldest few, and return the latest end of any dropped."""
     last = 0
-    for window in list(islice(kept, 4)):
-        end, held = (window[1] + 1) * window[0], kept.pop(window)
-        if wall < end + LATE:
-            kept[window] = held
+    for window in list(islice(windows, 4)):
+        end, value = (window[1] + 1) * window[0], windows.pop(window)
+        if wall < end + WINDOW_RETENTION_NS:
+            windows[window] = value
         else:
             last = max(last, end)
     return last

@@ -1,21 +1,22 @@
-"""Counts: how often a key was used in a window of time, by all members together.
+"""Approximate rate limiting: cluster-wide counts of the hits on each key in a time window.
 
-Windows are parts of the wall clock: with windows of a minute, one begins with each minute, at all
-members. Each member counts for itself, in plain memory, and publishes its count of a key as one
-entry of a replicated map, which ends with its window. The sum of these is the count of all.
+Windows are aligned to the wall clock, so one-minute windows begin on the minute at every member.
+Each member counts in local memory, and publishes its count for a key as an entry in a replicated
+map. The entry expires after its window. The cluster-wide count is the sum of these entries.
 
-So a count lacks what others have counted in the last `EVERY` and has not arrived yet; behind a
-partition, what the other side counts. A limit that goes by it lets through at most that much more.
+A count therefore omits the hits that other members counted during the last `EVERY` or that are
+still in flight, and during a partition it omits the other side's hits. A limit based on the count
+overshoots by at most this amount.
 
-Under a flood of keys, members share what they can and count on by themselves:
+Under a flood of keys, members publish what they can and keep counting locally:
 
-* Together they publish at most `SHARED_A_SECOND` counts a second. Keys that were used once wait for
-  those that were used again.
-* A member shares the counts of at most `SHARED_MAX` keys at a time. Of others it counts only what
-  it sees itself.
-* It counts at most `KEYS_MAX` keys at a time. One more, and the count of an old one is forgotten.
+* Together they publish at most `MAX_PUBLISHED_PER_SECOND` counts per second. Keys with repeated
+  hits take priority over keys with a single hit.
+* A member publishes counts for at most `SHARED_MAX` keys at a time. Further keys are counted only
+  locally.
+* A member tracks at most `KEYS_MAX` keys at a time. Beyond this limit, old keys are evicted.
 
-Keys are hashed before they are kept or sent, so their length does not matter.
+Keys are hashed before they are stored or sent, so their length does not matter.
 """
 
 from __future__ import annotations
@@ -33,39 +34,42 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import KEY_BYTES
 
 EVERY = 25 * MILLISECOND
-"""The least time between two publications of a member. Longer saves datagrams, and lets more
-through."""
+"""Minimum interval between a member's publications. A longer interval saves datagrams, but
+increases the overshoot.
+"""
 
-SHARED_A_SECOND = 4000
-"""The most counts that all members together publish in a second: a tenth of a core at each."""
+MAX_PUBLISHED_PER_SECOND = 4000
+"""Maximum number of counts the entire cluster publishes per second. Processing them takes a tenth
+of a core on each member.
+"""
 
 SHARED_MAX = 2**14
-"""The most counts of one member that others hold: 15 MB at each."""
+"""Maximum number of counts a member has published at a time, about 15 MB on every member."""
 
 KEYS_MAX = 2**16
-"""The most keys that a member counts at a time: 15 MB."""
+"""Maximum number of keys a member tracks at a time, about 15 MB."""
 
-LATE = 5 * SECOND
-"""How long a published count is kept after its windows, for members with slow clocks."""
+COUNT_RETENTION_NS = 5 * SECOND
+"""How long a published count is retained after its windows end, for members with slow clocks."""
 
 
 class Tally:
-    """The count of one key: of this member and, as far as it knows, of the others."""
+    """The local and known remote counts of a key."""
 
-    __slots__ = ("before", "mine", "others", "others_before", "per", "window")
+    __slots__ = ("local", "per", "previous", "remote", "remote_previous", "window")
 
     def __init__(self, per: int, window: int) -> None:
         self.per = per
-        """The length of its windows, in nanoseconds."""
+        """The window length in nanoseconds."""
         self.window = window
-        """The number of the window that is counted, from 1970 on."""
-        self.mine = self.others = 0
-        self.before = self.others_before = 0
-        """The counts of the window before."""
+        """The index of the current window since the Unix epoch."""
+        self.local = self.remote = 0
+        self.previous = self.remote_previous = 0
+        """The counts of the previous window."""
 
 
 class Counts:
-    """What one member has counted, and what it knows of the counts of others."""
+    """Counts local hits, publishes the counts, and sums the counts of other members."""
 
     def __init__(self, shared: Shared, store: Store, maps: InternalMaps) -> None:
         self._membership = shared.membership
@@ -73,79 +77,80 @@ class Counts:
         self._work = shared.work
         self._wall: Callable[[], int] = store.clock.wall
         self._maps = maps
-        self._map = maps.open("counts", self._take_in)
-        self._me = store.replica.encode()
+        self._map = maps.open("counts", self._on_entry_changed)
+        self._replica = store.replica.encode()
         self._tallies: dict[bytes, Tally] = {}
         self._others: dict[bytes, dict[bytes, tuple[int, int, int]]] = {}
-        """By key and replica: a window, the count in it, and that in the window before."""
+        """The published window index, count and previous count, by key and replica."""
         self._once: dict[bytes, None] = {}
-        """The keys that were used once since their window began, and whose counts are to be
-        published."""
+        """Keys with unpublished counts that have had a single hit in the current window."""
         self._again: dict[bytes, None] = {}
-        """The keys that were used again, likewise."""
+        """Keys with unpublished counts that have had repeated hits."""
         self._shared: dict[bytes, int] = {}
-        """When the published counts end, in nanoseconds of the wall clock."""
-        self._waits = False
-        """Whether the next publication has to wait for the timer."""
+        """The expiry time of each published count, in wall-clock nanoseconds."""
+        self._is_throttled = False
+        """Whether the next publication must wait for the timer."""
 
-    # For users.
+    # Application interface.
 
     def add(self, key: bytes, per: int, n: int, most: int | None = None) -> int | None:
-        """Count a use of a key `n` times, and return the new count of its window; None, and nothing
-        is counted, where that would be more than `most`.
+        """Count `n` hits on `key`, and return the new total for the current window.
+
+        If the total would exceed `most`, count nothing and return None.
         """
         window = self._wall() // per
         tally = self._tallies.get(key)
         if tally is None or tally.window != window:
-            tally = self._turn(key, per, window)
-        count = tally.mine + tally.others + n
+            tally = self._advance_tally(key, per, window)
+        count = tally.local + tally.remote + n
         if most is not None and count > most:
             return None
-        tally.mine += n
-        if tally.mine == n and key not in self._again:
+        tally.local += n
+        if tally.local == n and key not in self._again:
             self._once[key] = None
         else:
             self._again[key] = None
             self._once.pop(key, None)
-        if not self._waits:
+        if not self._is_throttled:
             self._publish()
         return count
 
     def counted(self, key: bytes, per: int) -> tuple[int, int]:
-        """The count of a key in this window, and that in the window before."""
+        """Return the totals for `key` in the current and the previous window."""
         window = self._wall() // per
         tally = self._tallies.get(key)
         if tally is None:
             tally = Tally(per, window)
             self._add_up(key, tally)
         elif tally.window != window:
-            tally = self._turn(key, per, window)
-        return tally.mine + tally.others, tally.before + tally.others_before
+            tally = self._advance_tally(key, per, window)
+        return tally.local + tally.remote, tally.previous + tally.remote_previous
 
     def reset(self, key: bytes, per: int) -> None:
-        """Begin the count of a key anew: this member counts what there is once more, as less."""
-        now, before = self.counted(key, per)
-        self.add(key, per, -now)
-        self._tallies[key].before -= before
+        """Reset the totals for `key` to zero, by counting their negatives locally."""
+        current, previous = self.counted(key, per)
+        self.add(key, per, -current)
+        self._tallies[key].previous -= previous
 
     # Windows.
 
-    def _turn(self, key: bytes, per: int, window: int) -> Tally:
-        """The tally of a key, in a window that may be a new one."""
+    def _advance_tally(self, key: bytes, per: int, window: int) -> Tally:
+        """Return the tally of `key`, creating it or advancing it to `window` as needed."""
         tally = self._tallies.get(key)
         if tally is None:
-            self._make_room()
+            self._evict()
             tally = self._tallies[key] = Tally(per, window)
         elif window == tally.window - 1:
-            return tally  # the clock went back a little: that begins no window anew
+            # The clock went back slightly, which must not restart the previous window.
+            return tally
         elif window != tally.window:
-            tally.before = tally.mine if window == tally.window + 1 else 0
-            tally.mine, tally.window = 0, window
+            tally.previous = tally.local if window == tally.window + 1 else 0
+            tally.local, tally.window = 0, window
         self._add_up(key, tally)
         return tally
 
-    def _make_room(self) -> None:
-        """Drop what is over, a little with each new key, and an old key when there is no room."""
+    def _evict(self) -> None:
+        """Examine the two oldest keys, and evict them if they have expired or the table is full."""
         now, tallies = self._wall(), self._tallies
         for key in list(islice(tallies, 2)):
             tally = tallies.pop(key)
@@ -156,20 +161,21 @@ class Counts:
                 self._once.pop(key, None)
 
     def _add_up(self, key: bytes, tally: Tally) -> None:
-        """Add up what others have counted in the window of a tally."""
-        tally.others = tally.others_before = 0
-        for window, count, before in self._others.get(key, {}).values():
+        """Recompute the remote counts in `tally` from the published entries."""
+        tally.remote = tally.remote_previous = 0
+        for window, count, previous in self._others.get(key, {}).values():
             if window == tally.window:
-                tally.others += count
-                tally.others_before += before
-            elif window == tally.window + 1:  # its clock is ahead
-                tally.others += before
+                tally.remote += count
+                tally.remote_previous += previous
+            elif window == tally.window + 1:
+                # The publisher's clock is ahead, so its previous window is the current window here.
+                tally.remote += previous
             elif window == tally.window - 1:
-                tally.others_before += count
+                tally.remote_previous += count
 
-    def _take_in(self, name: str | bytes) -> None:
-        """An entry has changed, here or at another member, or has ended."""
-        if isinstance(name, str) or name[KEY_BYTES:] == self._me:
+    def _on_entry_changed(self, name: str | bytes) -> None:
+        """Update the remote counts after the map entry `name` has changed or expired."""
+        if isinstance(name, str) or name[KEY_BYTES:] == self._replica:
             return
         key, replica = name[:KEY_BYTES], name[KEY_BYTES:]
         counted = _parse(self._map.get(name))
@@ -185,54 +191,57 @@ class Counts:
     # Publication.
 
     def settle(self, now: int) -> None:
-        """Publish what has changed, or see that this happens."""
-        if not self._waits and (self._again or self._once):
+        """Publish the changed counts now, or schedule their publication."""
+        if not self._is_throttled and (self._again or self._once):
             self._publish()
-        if self._waits and "counts" not in self._timers:
-            self._timers.set("counts", now + EVERY, self._go_on)
+        if self._is_throttled and "counts" not in self._timers:
+            self._timers.set("counts", now + EVERY, self._on_publish_timer)
 
-    def _go_on(self, now: int) -> None:
-        self._waits = False
+    def _on_publish_timer(self, now: int) -> None:
+        self._is_throttled = False
         if self._again or self._once:
             self.settle(now)
 
     def _publish(self) -> None:
-        """Publish the counts that have changed, as many as members can take in."""
-        self._work.add("counts")  # to try again, or to set the timer for the next time
+        """Publish as many changed counts as this member's part of the cluster budget allows."""
+        # `settle` either retries this publication or sets the timer for the next.
+        self._work.add("counts")
         if not self._maps.may_write:
             return
-        self._waits = True
+        self._is_throttled = True
         now, members = self._wall(), 1 + len(self._membership.others())
         entries: dict[int, dict[str | bytes, Value]] = {}
-        for key in self._chosen(max(1, SHARED_A_SECOND * EVERY // SECOND // members), now):
+        budget = max(1, MAX_PUBLISHED_PER_SECOND * EVERY // SECOND // members)
+        for key in self._keys_to_publish(budget, now):
             tally = self._tallies.get(key)
             if tally is not None:
-                end = (tally.window + 2) * tally.per + LATE
-                counted: Value = [tally.window, tally.mine, tally.before]
-                entries.setdefault(end, {})[key + self._me] = counted
-                self._shared[key] = end
-        for end, some in entries.items():
-            if now < end:
-                with suppress(CrdtError):  # the store is full: each member goes by its own counts
-                    self._map.update(some, ttl=min(TTL_MAX, (end - now) / SECOND))
+                expires_at = (tally.window + 2) * tally.per + COUNT_RETENTION_NS
+                counted: Value = [tally.window, tally.local, tally.previous]
+                entries.setdefault(expires_at, {})[key + self._replica] = counted
+                self._shared[key] = expires_at
+        for expires_at, batch in entries.items():
+            if now < expires_at:
+                # If the store is full, each member falls back to its local counts.
+                with suppress(CrdtError):
+                    self._map.update(batch, ttl=min(TTL_MAX, (expires_at - now) / SECOND))
 
-    def _chosen(self, most: int, now: int) -> Iterator[bytes]:
-        """The keys whose counts are published next."""
-        shared = self._shared
+    def _keys_to_publish(self, limit: int, now: int) -> Iterator[bytes]:
+        """Yield up to `limit` keys to publish next, starting with keys that had repeated hits."""
+        published = self._shared
         for changed in (self._again, self._once):
-            for key in list(islice(changed, most)):
+            for key in list(islice(changed, limit)):
                 del changed[key]
-                for old in list(islice(shared, 2)):
-                    end = shared.pop(old)
-                    if now < end:
-                        shared[old] = end
-                if key in shared or len(shared) < SHARED_MAX:
-                    most -= 1
+                for old in list(islice(published, 2)):
+                    expires_at = published.pop(old)
+                    if now < expires_at:
+                        published[old] = expires_at
+                if key in published or len(published) < SHARED_MAX:
+                    limit -= 1
                     yield key
 
 
 def _parse(value: Value) -> tuple[int, int, int] | None:
-    """A count as it is in the map; None for one that is malformed, or not there."""
+    """Parse a published count, or return None if it is missing or malformed."""
     if type(value) is list and [*map(type, value)] == [int] * 3:
         return value[0], value[1], value[2]
     return None

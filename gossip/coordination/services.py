@@ -1,24 +1,25 @@
-"""Services: what a member offers, for as long as it runs.
+"""The replicated service catalog.
 
-Each instance of a service is one record, with what it is described by and the last states of its
-checks. Only the member that it was registered at writes it: its provider. Others join the records
-with their member table. While the provider runs, the checks count. When it has failed, its
-instances are down, and after `Timing.hide_services_after` they are hidden. They are back when the
-provider is, and gone when it leaves.
+Each service instance is a single record, which holds its description and the latest states of its
+health checks. Only the member where the instance was registered, its *provider*, writes the record.
+Readers combine the records with their own member table. While the provider is alive, the checks
+determine the instance's health. When the provider fails, its instances count as down, and after
+`Timing.hide_services_after` they are hidden. They return if the provider recovers, and disappear
+when it leaves.
 
-What holds for all instances of a member, like a check of its disks, is in one more record: that of
-its machine.
+State that applies to all instances of a member, such as a disk check, is stored in an additional
+*host record*.
 
-A member with a data directory keeps its records under its id, so they survive a restart. Another
-one keeps them under the name of its boot: whatever process takes its place, it begins with none.
+A member with a data directory stores its records under its member ID, so they survive a restart. A
+member without a data directory stores them under its replica ID, so a process that replaces it
+starts with no records.
 
-No other member deletes the records of one that never returns. They end by themselves, and their
-provider renews them long before. They count until they are dropped, which no clock decides alone:
-so a clock that is set takes no service away.
+No member deletes the records of a provider that never returns. Instead, records have a TTL, and
+their provider renews them long before they expire. An expired record remains valid until it is
+dropped, and no single clock can cause a drop, so a clock step never removes a service.
 
-Members tell a newcomer nothing of those that have failed. So each one keeps on its own disk which
-providers have, and since when: or their instances would not be listed by a member that has
-restarted.
+A joining member is not sent the failed members. Each member therefore persists which providers have
+failed and when. Otherwise, a restarted member would not list their instances.
 """
 
 from __future__ import annotations
@@ -38,77 +39,81 @@ from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import SECOND
 
 MACHINE = ""
-"""The id, and the name, of the record of a member's machine. No service has an empty one."""
+"""The instance ID and service name of a host record. No real service has an empty ID or name."""
 
-LIFE = 24 * 3600
-"""Seconds after which a record ends unless its provider renews it."""
+RECORD_TTL_S = 24 * 3600
+"""How long a record lives unless its provider renews it."""
 
-LIFE_ON_DISK = 30 * 24 * 3600
-"""The same for a member with a data directory: it may be switched off for weeks."""
+DURABLE_RECORD_TTL_S = 30 * 24 * 3600
+"""The record TTL for a member with a data directory, which may be powered off for weeks."""
 
 RENEW = 6 * 3600 * SECOND
-"""The time between two renewals of all records of a member: one write in two seconds where there
-are 10,000."""
+"""Interval between renewals of all of a member's records. With 10,000 records, this averages a
+write every two seconds.
+"""
 
 LOOK = 60 * SECOND
-"""The time between two looks whether this member's clock was set, by which its records would end
-too soon at others."""
+"""Interval between checks for a clock step that would make this member's records expire too early
+on other members.
+"""
 
 RESTORE = 30 * SECOND
-"""The time after which an own record is restored that another member has changed. Two members have
-the same id where a disk was copied, and would undo each other's writes all the time."""
+"""Delay before restoring a local record that another member has changed. Members that run from a
+cloned disk share an ID, and without a delay would overwrite each other continuously.
+"""
 
-MISS = 30 * SECOND
-"""The time after which a provider that ran when the last run of this member ended counts as failed,
-if it was not met. Others tell within seconds which members have left."""
+ABSENT_PROVIDER_TIMEOUT_NS = 30 * SECOND
+"""How long after startup a provider that was alive at the last shutdown, but has not been seen
+since, counts as failed. Other members report within seconds which members have left.
+"""
 
-RENEWED_AT_ONCE = 200
-"""The most records that are renewed or restored in one step: some milliseconds."""
+MAX_WRITES_PER_SLICE = 200
+"""Maximum number of records to renew or restore in one slice, which takes a few milliseconds."""
 
 
 class Record(NamedTuple):
-    """One instance of a service, as its provider describes it."""
+    """A service instance, as registered by its provider."""
 
     name: str
     """The name of the service."""
     port: int
     address: str
-    """Empty: that of its member."""
+    """Empty to use the provider's address."""
     tags: list[str]
     meta: dict[str, str]
     weight: int
     maintenance: str | None
-    """Why it takes no requests for now."""
+    """Why the instance is in maintenance mode, or None if it is not."""
     checks: list[list[str]]
-    """The last state of each check: texts, which the driver reads."""
+    """The latest state of each health check, as strings that the driver interprets."""
     rest: dict[str, Any]
-    """What only the provider needs."""
+    """Additional fields that only the provider uses."""
 
 
 NO_MACHINE = Record(MACHINE, 0, "", [], {}, 1, None, [], {})
-"""The record of a machine of which nothing was said."""
+"""The default for a member that has no host record."""
 
 
 class Found(NamedTuple):
-    """An instance, with what is known of its member."""
+    """A service instance, together with information about its provider."""
 
     id: str
     record: Record
     member: str
-    """The name of its member."""
+    """The name of the provider."""
     machine: Record = NO_MACHINE
-    """What holds for all instances of that member."""
+    """The provider's host record, which applies to all its instances."""
 
 
-class Offer(NamedTuple):
-    """What is held in memory of each record beside the store, for lists of services."""
+class InstanceSummary(NamedTuple):
+    """The part of a record that is indexed in memory, for listing services."""
 
     name: str
     tags: tuple[str, ...]
 
 
 class Provider(NamedTuple):
-    """A member whose instances are shown."""
+    """A member whose instances are visible."""
 
     name: str
     running: bool
@@ -116,16 +121,20 @@ class Provider(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """What the next run of this member has to know of a provider that has failed."""
+    """The persisted state of a failed provider, which must survive a restart of this member."""
 
     wall: int
-    """When it failed, by the wall clock."""
+    """The wall-clock time of the failure."""
     claim: Claim
-    """What it last said of itself. Who accused it does not matter."""
+    """The provider's last claim about itself, without any accuser."""
 
 
 class Services:
-    """The records of all members, by service."""
+    """The service records of all members, indexed by service name.
+
+    Args:
+        keep: Persists the failure of a provider. Called with None when the provider returns.
+    """
 
     def __init__(
         self,
@@ -134,134 +143,142 @@ class Services:
         maps: InternalMaps,
         keep: Callable[[str, Failure | None], None],
     ) -> None:
-        """`keep` is called with a provider that has failed, for the next run, and with None when it
-        is back.
-        """
         self._membership = shared.membership
         timing = shared.timing
         self._timers = shared.timers.scope(Services)
-        self._shown = timing.hide_services_after
+        self._hide_after = timing.hide_services_after
         self._work = shared.work
         self._store = store
         self._maps = maps
-        self._map = maps.open("services", self._take_in)
+        self._map = maps.open("services", self._on_record_changed)
         me = self._membership.me
         self._durable = has_disk(me.more)
-        self._life = LIFE_ON_DISK if self._durable else LIFE
-        self._me = provider_of(me)
+        self._ttl = DURABLE_RECORD_TTL_S if self._durable else RECORD_TTL_S
+        self._provider_id = provider_of(me)
         self._mine: dict[str, bytes] = {}
-        """The own records by key, as this member wants them."""
-        self._settled = not self._durable
-        """Whether all own records are in there. What the last boot wrote is, once the others have
-        told what they know of it: the disk may lack its last moments."""
-        self._held: dict[str, dict[str, Offer]] = {}
+        """The desired state of this member's records, by key."""
+        self._has_all_local_records = not self._durable
+        """Whether `_mine` is complete. The records of the previous run are added only after
+        catching up with the cluster, because the disk may be missing the last writes.
+        """
+        self._held: dict[str, dict[str, InstanceSummary]] = {}
         """All records, by provider and key."""
         self._providers: dict[str, Provider] = {}
-        """The members whose instances are shown."""
+        """The members whose instances are visible."""
         self._failed: dict[str, int] = {}
-        """The providers that have failed, and since when."""
+        """The failed providers, each with the time of its failure."""
         self._lost: dict[str, tuple[Claim, int]] = {}
-        """The members that had failed before this run, and since when, until the member table tells
-        more. They stay when they are hidden, or the next run would count their time anew."""
-        self._keep = keep
-        self._names: dict[str, dict[str, Offer]] = {}
-        """The instances that are shown, by service (`folded`) and key; machines have no name."""
+        """Members that failed before this run and are not in the member table, with their failure
+        times. They are retained even when hidden, or the next run would restart their timeout.
+        """
+        self._persist_failure = keep
+        self._names: dict[str, dict[str, InstanceSummary]] = {}
+        """The visible instances, by `folded` service name and key. Host records have an empty
+        name.
+        """
         self._list: dict[str, tuple[str, ...]] = {}
-        """What `names` has returned; empty when it is not right any more."""
+        """The cached result of `names`, or empty if it must be recomputed."""
         self._changes = 0
         self._stamps: dict[str, int] = {}
-        """The number of the latest change of each service that is shown (`folded`)."""
+        """The number of the latest change to each visible service, by `folded` name."""
         self._unsettled: dict[str, None] = {}
-        """The keys of own records that have ended, or that another member has changed."""
+        """The keys of local records that have expired or were changed by another member."""
         self._round: list[str] = []
-        """The keys of own records that are to be renewed now."""
+        """The keys of local records that remain to be renewed in the current round."""
         self._renew_at = 0
-        """When the next round begins."""
+        """When the next renewal round begins."""
         self._changed: dict[str, None] = {}
-        """The services that may have changed since the followers were told; empty text for the list
-        of all."""
+        """The services that may have changed since followers were last notified. The empty string
+        stands for the list of services.
+        """
         self._followers: dict[Callable[[str], None], None] = {}
         self._version = -1
-        """The version of the member table that `_providers` is of."""
+        """The member table version that `_providers` reflects."""
         self._now = 0
         """The time of the last `settle`."""
-        self._whole = True
-        """Whether the tables above agree: an interrupt may come while they are changed."""
+        self._is_consistent = True
+        """Whether the indexes above are consistent. An interrupt can leave them half updated."""
 
-    # For users.
+    # Application interface.
 
     def put(self, instance: str, record: Record, *, always: bool = False) -> None:
-        """Write a record of this member, with `always` also when it is full."""
-        key = f"{self._me}/{instance}"
-        before, value = self._mine.get(key), pack(normalise([*record]))
+        """Write a local record. With `always`, ignore the store's size limits."""
+        key = f"{self._provider_id}/{instance}"
+        previous, value = self._mine.get(key), pack(normalise([*record]))
         self._mine[key] = value
         try:
-            (self._map.keep if always else self._map.put)(key, value, self._life)
+            (self._map.keep if always else self._map.put)(key, value, self._ttl)
         except BaseException:
             self._mine.pop(key)
-            if before is not None:
-                self._mine[key] = before
+            if previous is not None:
+                self._mine[key] = previous
             raise
 
     def delete(self, instance: str) -> None:
-        key = f"{self._me}/{instance}"
+        key = f"{self._provider_id}/{instance}"
         self._mine.pop(key, None)
         self._unsettled.pop(key, None)
         self._store.remove([self._map.full(key)])
 
     def leave(self) -> None:
-        """This member leaves. Its records are of use only where it can return to them."""
+        """Delete this member's records on leaving, unless it has a data directory to return
+        from.
+        """
         if not self._durable:
             self._mine.clear()
-            self._store.remove([self._map.full(key) for key in self._held.get(self._me, {})])
+            self._store.remove(
+                [self._map.full(key) for key in self._held.get(self._provider_id, {})]
+            )
 
     def get(self, instance: str) -> Record | None:
-        """A record of this member."""
-        return _parse(self._map.kept(f"{self._me}/{instance}"))
+        """Return the local record with the ID `instance`, or None."""
+        return _parse(self._map.kept(f"{self._provider_id}/{instance}"))
 
     def count_own(self) -> int:
-        """The number of instances of this member."""
+        """Return the number of instances registered at this member."""
         self.refresh()
-        held = self._held.get(self._me, {})
-        return len(held) - (f"{self._me}/{MACHINE}" in held)
+        held = self._held.get(self._provider_id, {})
+        return len(held) - (f"{self._provider_id}/{MACHINE}" in held)
 
     def own(self) -> dict[str, Record]:
-        """All instances of this member, by their ids."""
+        """Return the instances registered at this member, by ID."""
         self.refresh()
-        ids = [key.partition("/")[2] for key in sorted(self._held.get(self._me, ()))]
+        ids = [key.partition("/")[2] for key in sorted(self._held.get(self._provider_id, ()))]
         records = {each: self.get(each) for each in ids if each != MACHINE}
         return {each: record for each, record in records.items() if record is not None}
 
     def names(self) -> dict[str, tuple[str, ...]]:
-        """The services that are shown, each with the tags of all its instances. One whose instances
-        spell its name in several ways has the first of these.
+        """Return the visible services, each with the tags of all its instances.
+
+        If the instances spell a service name in different letter cases, the spelling that sorts
+        first is used.
         """
         self.refresh()
         if not self._list:
-            offers = [{*offers.values()} for name, offers in self._names.items() if name != MACHINE]
-            found = {min(each.name for each in some): some for some in offers}
+            summaries = [
+                {*summaries.values()} for name, summaries in self._names.items() if name != MACHINE
+            ]
+            found = {min(each.name for each in group): group for group in summaries}
             self._list = {
-                name: tuple(sorted({tag for offer in found[name] for tag in offer.tags}))
+                name: tuple(sorted({tag for summary in found[name] for tag in summary.tags}))
                 for name in sorted(found)
             }
         return dict(self._list)
 
     def found(self, name: str) -> list[Found]:
-        """The instances of a service that are shown, in the order of their keys. Its name may be in
-        any letter case.
-        """
+        """Return the visible instances of service `name`, ignoring case, in key order."""
         self.refresh()
         return self._read(self._names.get(folded(name), ()) if name != MACHINE else ())
 
     def offered_by(self, member: str) -> list[Found]:
-        """The instances of a member that are shown, in the order of their keys."""
+        """Return the visible instances of `member`, in key order."""
         self.refresh()
         claim = self._claim(member)
         provider = None if claim is None else provider_of(claim)
         return self._read(self._held.get(provider, ()) if provider in self._providers else ())
 
     def _read(self, keys: Iterable[str]) -> list[Found]:
-        """The instances with these keys."""
+        """Return the instances stored under `keys`, skipping host records."""
         instances, machines = [], dict[str, Record]()
         for key in sorted(keys):
             provider, _, instance = key.partition("/")
@@ -271,17 +288,17 @@ class Services:
                     machines[provider] = (
                         _parse(self._map.kept(f"{provider}/{MACHINE}")) or NO_MACHINE
                     )
-                seen = self._providers[provider].name
-                instances.append(Found(instance, record, seen, machines[provider]))
+                owner = self._providers[provider].name
+                instances.append(Found(instance, record, owner, machines[provider]))
         return instances
 
     def member(self, name: str) -> Member | None:
-        """The member of an instance, as users see it: also one that had failed before this run."""
+        """Return the public view of provider `name`, even if it failed before this run."""
         claim = self._claim(name)
         return None if claim is None else self._membership.seen(claim)
 
     def lost(self) -> list[Member]:
-        """The members that had failed before this run, and whose instances are shown."""
+        """Return the members that failed before this run and still have visible instances."""
         self.refresh()
         claims = [
             claim for claim, _ in self._lost.values() if provider_of(claim) in self._providers
@@ -292,143 +309,153 @@ class Services:
         return self._membership.get(member) or self._lost.get(member, (None, 0))[0]
 
     def machines(self) -> dict[str, Record]:
-        """What is known of the machines of members, by the names of these."""
+        """Return the host records of the visible providers, by member name."""
         self.refresh()
         found = {
-            seen.name: _parse(self._map.kept(f"{provider}/{MACHINE}"))
-            for provider, seen in self._providers.items()
+            owner.name: _parse(self._map.kept(f"{provider}/{MACHINE}"))
+            for provider, owner in self._providers.items()
         }
         return {name: record for name, record in found.items() if record is not None}
 
     def member_with(self, instance: str) -> str | None:
-        """The name of a member that has an instance with this id."""
+        """Return the name of a member that has an instance with the ID `instance`, or None."""
         self.refresh()
-        for provider, seen in self._providers.items():
+        for provider, owner in self._providers.items():
             if f"{provider}/{instance}" in self._held.get(provider, {}):
-                return seen.name
+                return owner.name
         return None
 
     def stamp(self, name: str) -> int:
-        """A number that is another one after each change of a service; 0 if it is not there."""
+        """Return a number that changes whenever service `name` does, or 0 if it is not visible."""
         self.refresh()
         return self._stamps.get(folded(name), 0)
 
     def follow(self, follower: Callable[[str], None]) -> None:
-        """Call a function with the name of each service that may have changed, and with an empty
-        text when the list of services may have, until it is let go with `unfollow`.
+        """Call `follower` with the name of each service that may have changed, until `unfollow`.
+
+        An empty name means that the list of services may have changed.
         """
         self._followers[follower] = None
 
     def unfollow(self, follower: Callable[[str], None]) -> None:
         self._followers.pop(follower, None)
 
-    # Which records are shown.
+    # Index maintenance.
 
     def refresh(self) -> None:
-        """Take in what has changed in the data and in the member table."""
-        if not self._whole:
+        """Update the indexes with all changes to the map and the member table."""
+        if not self._is_consistent:
             self._held, self._names, self._providers, self._version = {}, {}, {}, -1
-            self._whole = True
+            self._is_consistent = True
             for key in self._map:
-                self._take_in(key)
+                self._on_record_changed(key)
         if self._store.internal:
             self._maps.tell()
         if self._version != self._membership.version:
-            self._look_at_members()
+            self._apply_membership()
 
-    def _take_in(self, key: str | bytes) -> None:
-        """A record may have changed."""
+    def _on_record_changed(self, key: str | bytes) -> None:
+        """Reindex the record `key`, which may have changed."""
         if isinstance(key, bytes):
-            return  # no member writes such a key
+            # Members write only string keys.
+            return
         self._work.add("services")
-        whole, self._whole = self._whole, False
+        was_consistent, self._is_consistent = self._is_consistent, False
         value = self._map.kept(key)
         record, provider = _parse(value), key.partition("/")[0]
         records = self._held.setdefault(provider, {})
-        known, fresh = records.pop(key, None), None
+        old, new = records.pop(key, None), None
         if record is not None:
-            fresh = Offer(record.name, tuple(record.tags))
-            if fresh == known:
-                fresh = known  # one object, where nothing has changed
-            else:  # or where the service has other instances with the same tags
+            new = InstanceSummary(record.name, tuple(record.tags))
+            # To save memory, reuse an equal summary from this record or from another instance.
+            if new == old:
+                new = old
+            else:
                 same = next(iter(self._names.get(folded(record.name), {}).values()), None)
-                fresh = same if fresh == same else fresh
-            records[key] = fresh
+                new = same if new == same else new
+            records[key] = new
         if not records:
             del self._held[provider]
             if self._failed.pop(provider, None) is not None:
-                self._keep(provider, None)
+                self._persist_failure(provider, None)
         if provider in self._providers:
-            self._show(key, known, fresh)
+            self._update_index(key, old, new)
             if key == f"{provider}/{MACHINE}":
-                self._note({offer.name for offer in records.values()})
-        elif known is None:
-            self._version = -1  # the table tells whether its member is there
+                self._mark_changed({summary.name for summary in records.values()})
+        elif old is None:
+            # The provider may be new, so force a check of the member table.
+            self._version = -1
         self._unsettled.pop(key, None)
-        ours = provider == self._me and (key in self._mine or self._settled)
-        if ours and value != self._mine.get(key):
+        is_local = provider == self._provider_id and (
+            key in self._mine or self._has_all_local_records
+        )
+        if is_local and value != self._mine.get(key):
             self._unsettled[key] = None
-        self._whole = whole
+        self._is_consistent = was_consistent
 
-    def _show(self, key: str, known: Offer | None, fresh: Offer | None) -> None:
-        """An instance has changed, come, or gone."""
-        self._note({offer.name for offer in (known, fresh) if offer is not None})
-        if known is not None and (fresh is None or folded(fresh.name) != folded(known.name)):
-            service = folded(known.name)
+    def _update_index(
+        self, key: str, old: InstanceSummary | None, new: InstanceSummary | None
+    ) -> None:
+        """Replace `old` with `new` in the service index. Either may be None."""
+        self._mark_changed({summary.name for summary in (old, new) if summary is not None})
+        if old is not None and (new is None or folded(new.name) != folded(old.name)):
+            service = folded(old.name)
             del self._names[service][key]
             if not self._names[service]:
                 del self._names[service], self._stamps[service]
-        if fresh is not None:
-            self._names.setdefault(folded(fresh.name), {})[key] = fresh
-        if known != fresh:
+        if new is not None:
+            self._names.setdefault(folded(new.name), {})[key] = new
+        if old != new:
             self._changed[""], self._list = None, {}
 
-    def _note(self, names: Collection[str]) -> None:
-        """These services have changed."""
+    def _mark_changed(self, names: Collection[str]) -> None:
+        """Record that the services in `names` have changed."""
         self._changes += 1
         for name in names:
             self._changed[name] = None
             self._stamps[folded(name)] = self._changes
 
-    def _look_at_members(self) -> None:
-        """The member table has changed, or a provider is new: show and hide instances."""
-        self._whole, now = False, self._now
-        before, self._providers = self._providers, {}
+    def _apply_membership(self) -> None:
+        """Show and hide instances after the member table changed or a new provider appeared."""
+        self._is_consistent, now = False, self._now
+        previous, self._providers = self._providers, {}
         failed, self._failed = self._failed, {}
         claims = [(claim, now) for claim in self._membership.claims()] if self._held else []
-        for claim, since in (*claims, *self._still_lost()):
+        for claim, since in (*claims, *self._remaining_past_failures()):
             provider = provider_of(claim)
             if provider not in self._held or claim.state is State.LEFT:
                 continue
             if not claim.state.running:
                 self._failed[provider] = failed.get(provider, since)
                 if provider not in failed:
-                    said = claim._replace(state=State.ALIVE, accuser="", refused=False, proof=b"")
-                    self._keep(provider, Failure(self._store.clock.present(), said))
-                if now - self._failed[provider] >= self._shown:
+                    own_claim = claim._replace(
+                        state=State.ALIVE, accuser="", refused=False, proof=b""
+                    )
+                    self._persist_failure(provider, Failure(self._store.clock.present(), own_claim))
+                if now - self._failed[provider] >= self._hide_after:
                     continue
             self._providers[provider] = Provider(
                 claim.name, claim.state.running, claim.address.host
             )
         for provider in failed:
             if provider not in self._failed:
-                self._keep(provider, None)
-        for provider in before:
+                self._persist_failure(provider, None)
+        for provider in previous:
             if provider not in self._providers:
-                for key, offer in self._held.get(provider, {}).items():
-                    self._show(key, offer, None)
-        for provider, seen in self._providers.items():
-            if before.get(provider) != seen:
-                for key, offer in self._held[provider].items():
-                    self._show(key, offer if provider in before else None, offer)
-        ends = [end for since in self._failed.values() if (end := since + self._shown) > now]
+                for key, summary in self._held.get(provider, {}).items():
+                    self._update_index(key, summary, None)
+        for provider, owner in self._providers.items():
+            if previous.get(provider) != owner:
+                for key, summary in self._held[provider].items():
+                    self._update_index(key, summary if provider in previous else None, summary)
+        ends = [end for since in self._failed.values() if (end := since + self._hide_after) > now]
         if ends:
-            self._timers.set("services of the failed", min(ends), self._hide)
-        self._version, self._whole = self._membership.version, True
+            self._timers.set("hide", min(ends), self._hide)
+        self._version, self._is_consistent = self._membership.version, True
 
-    def _still_lost(self) -> Iterable[tuple[Claim, int]]:
-        """The members that had failed before this run, without those that are in the member table
-        or have a successor there.
+    def _remaining_past_failures(self) -> Iterable[tuple[Claim, int]]:
+        """Return the members that failed before this run, after dropping any whose name or provider
+        ID is now in the member table.
         """
         if self._lost:
             claims = self._membership.claims()
@@ -441,14 +468,14 @@ class Services:
         return self._lost.values()
 
     def _hide(self, now: int) -> None:
-        """A member has failed long ago."""
+        """Recompute visibility, to hide the instances of providers that failed long ago."""
         self._version = -1
         self.settle(now)
 
-    # Upkeep.
+    # Startup, restoration and renewal.
 
     def start(self, now: int, failures: Iterable[Failure]) -> None:
-        """Begin to run, with the providers that had failed at the end of the last run."""
+        """Start the component with the provider `failures` persisted by the previous run."""
         self._now, wall = now, self._store.clock.present()
         for failure in failures:
             claim = failure.claim._replace(state=State.FAILED)
@@ -457,53 +484,57 @@ class Services:
         self._version = -1
         self._work.add("services")
         if self._membership.recalled:
-            self._timers.set("services of the absent", now + MISS, self._miss)
+            self._timers.set(
+                "fail absent", now + ABSENT_PROVIDER_TIMEOUT_NS, self._fail_absent_providers
+            )
 
-    def _miss(self, now: int) -> None:
-        """Members that ran at the end of the last run have not been met, and did not leave."""
+    def _fail_absent_providers(self, now: int) -> None:
+        """Mark as failed the members of the previous run that have neither reappeared nor left."""
         for claim in self._membership.absent():
             self._lost.setdefault(claim.name, (claim._replace(state=State.FAILED), now))
         self._hide(now)
 
     def take_over(self) -> None:
-        """This member has the data of the others: what it has of its last boot is its own now."""
+        """Adopt the records of the previous run, now that this member has caught up."""
         self.refresh()
-        for key in self._held.get(self._me, ()):
+        for key in self._held.get(self._provider_id, ()):
             value = self._map.kept(key)
             if type(value) is bytes:
                 self._mine.setdefault(key, value)
-        self._settled = True
+        self._has_all_local_records = True
 
     def begin_anew(self) -> None:
-        """This member has another key. It keeps the instances that were registered in this boot;
-        those that came with a copied directory are the other member's.
+        """Move the local records to a new provider ID after this member's key has changed.
+
+        Only the instances registered by this process are moved. Records that came with a cloned
+        data directory belong to the original member.
         """
-        before, mine = self._me, self._mine
-        self._me = provider_of(self._membership.me)
-        if self._me != before:
-            self._mine, self._unsettled, self._round, self._settled = {}, {}, [], True
+        previous, mine = self._provider_id, self._mine
+        self._provider_id = provider_of(self._membership.me)
+        if self._provider_id != previous:
+            self._mine, self._unsettled, self._round, self._has_all_local_records = {}, {}, [], True
             for key, value in mine.items():
-                own = key.replace(before, self._me, 1)
+                own = key.replace(previous, self._provider_id, 1)
                 self._mine[own] = value
-                self._map.keep(own, value, self._life)
+                self._map.keep(own, value, self._ttl)
 
     @property
     def is_stale(self) -> bool:
-        """Whether `settle` has something to do."""
+        """Whether `settle` has work to do."""
         return (
             self._version != self._membership.version
             or bool(self._changed)
-            or (bool(self._unsettled) and "services, own" not in self._timers)
+            or (bool(self._unsettled) and "restore" not in self._timers)
             or bool(self._store.internal)
         )
 
     def settle(self, now: int) -> None:
-        """Take in what has changed, restore own records, and tell the followers."""
+        """Apply pending changes, schedule restoration and renewal, and notify followers."""
         self._now = now
         self.refresh()
-        if self._unsettled and "services, own" not in self._timers:
-            self._timers.set("services, own", now + RESTORE, self._restore)
-        if self._me in self._held and "services" not in self._timers:
+        if self._unsettled and "restore" not in self._timers:
+            self._timers.set("restore", now + RESTORE, self._restore)
+        if self._provider_id in self._held and "services" not in self._timers:
             self._renew_at = now + RENEW
             self._timers.set("services", now + LOOK, self._renew)
         changed, self._changed = self._changed, {}
@@ -512,73 +543,77 @@ class Services:
                 follower(name)
 
     def _restore(self, now: int) -> None:
-        """Own records have ended while this process stood still, or another member has written
-        them: undo that.
+        """Restore local records that expired during a pause or were overwritten by another
+        member.
         """
-        for key in list(islice(self._unsettled, RENEWED_AT_ONCE if self._maps.may_write else 0)):
+        for key in list(
+            islice(self._unsettled, MAX_WRITES_PER_SLICE if self._maps.may_write else 0)
+        ):
             if key not in self._mine:
                 self._store.remove([self._map.full(key)])
             elif self._map.kept(key) != self._mine[key]:
-                self._map.keep(key, self._mine[key], self._life)
+                self._map.keep(key, self._mine[key], self._ttl)
             self._unsettled.pop(key, None)
         self.settle(now)
 
     def _renew(self, now: int) -> None:
-        """Write the own records again, some at a time, when it is time for that."""
-        keys = list(self._mine) if self._settled else []
-        if keys and not self._round and (now >= self._renew_at or self._ends_soon(keys[0])):
+        """Rewrite the next slice of local records, if a renewal is due."""
+        keys = list(self._mine) if self._has_all_local_records else []
+        if keys and not self._round and (now >= self._renew_at or self._expires_soon(keys[0])):
             self._round, self._renew_at = keys, now + RENEW
-        for _ in range(min(RENEWED_AT_ONCE, len(self._round)) if self._maps.may_write else 0):
+        for _ in range(min(MAX_WRITES_PER_SLICE, len(self._round)) if self._maps.may_write else 0):
             key = self._round.pop()
             if key in self._mine:
-                self._map.keep(key, self._mine[key], self._life)
-        if self._me in self._held or self._mine:
+                self._map.keep(key, self._mine[key], self._ttl)
+        if self._provider_id in self._held or self._mine:
             self._timers.set("services", now + (SECOND if self._round else LOOK), self._renew)
 
-    def _ends_soon(self, key: str) -> bool:
-        """Whether most of the life of a record is over: the clock was set, for it is renewed long
-        before.
+    def _expires_soon(self, key: str) -> bool:
+        """Return whether over half of a record's TTL has elapsed. Renewals happen much earlier, so
+        this indicates a clock step.
         """
-        half = self._store.clock.present() / SECOND + self._life / 2
+        half = self._store.clock.present() / SECOND + self._ttl / 2
         return key not in self._map or (self._map.ends_at(key) or 0) < half
 
 
 def folded(name: str) -> str:
-    """The name of a service as all its spellings have it. DNS knows no letter case, so no other way
-    to ask for a service does.
+    """Return the canonical form of a service name. DNS is case-insensitive, so every other
+    interface is too.
     """
     return name.lower()
 
 
 def provider_of(claim: Claim) -> str:
-    """Under which name a member keeps its records."""
+    """Return the ID under which a member stores its records."""
     return _provider(claim.key, claim.more)
 
 
 @lru_cache(MAX_MEMBERS)
 def _provider(key: bytes, more: bytes) -> str:
-    """The same; it is asked for all members after each change of their table."""
+    """Compute a provider ID. Cached, because every membership change needs all members' IDs."""
     return member_id(key).hex() if has_disk(more) else replica_name(more)
 
 
-TYPES = [str, int, str, list, dict, int, str, list, dict]
-"""Those of the fields of a record. Where there is no maintenance, it is None."""
+RECORD_FIELD_TYPES = [str, int, str, list, dict, int, str, list, dict]
+"""The field types of a `Record`. The `maintenance` field may also be None."""
 
 
 def _parse(value: Value) -> Record | None:
-    """A record as it is in the map, in one piece, which is smaller and faster there. None for one
-    that is malformed, or not there. A later release may have added fields.
+    """Parse a map value, or return None if it is missing or malformed.
+
+    A record is stored as a single byte string, which is smaller and faster than a nested value.
+    Extra fields from later releases are ignored.
     """
     try:
         fields = unpack(value) if type(value) is bytes else None
     except CrdtError:
         return None
-    if type(fields) is not list or len(fields) < len(TYPES):
+    if type(fields) is not list or len(fields) < len(RECORD_FIELD_TYPES):
         return None
-    record = Record(*fields[: len(TYPES)])
+    record = Record(*fields[: len(RECORD_FIELD_TYPES)])
     types = [*map(type, record._replace(maintenance=record.maintenance or ""))]
-    if types != TYPES or any(type(check) is not list for check in record.checks):
+    if types != RECORD_FIELD_TYPES or any(type(check) is not list for check in record.checks):
         return None
-    texts: list[object] = [*record.tags, *record.meta, *record.meta.values()]
-    texts += [text for check in record.checks for text in check]
-    return record if all(type(text) is str for text in texts) else None
+    strings: list[object] = [*record.tags, *record.meta, *record.meta.values()]
+    strings += [text for check in record.checks for text in check]
+    return record if all(type(text) is str for text in strings) else None

@@ -1,1 +1,1 @@
-"""Replication of the data between members, and frames that are larger than a datagram."""
+"""CRDT replication between members: delta push and pull, range sync, and garbage collection."""

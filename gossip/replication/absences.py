@@ -1,19 +1,21 @@
-"""Tracks the absent members whose data directories may hold writes that no other member has.
+"""Tracks absent members whose data directories may hold unreplicated writes.
 
-A delete wins over an older put only as long as its tombstone exists. So no member collects
-tombstones while such a directory may return, until the horizon is reached. The member table cannot
-decide this: it forgets members, an operator can force them out, and a newcomer never hears of them.
+A delete wins over an older put only as long as its tombstone exists. While such a directory may
+return, no member collects tombstones, until the horizon is reached. The member table is not enough
+for this decision: it reaps members, an operator can force members out, and a new member never
+learns about members that are already gone.
 
-An absence begins when a member with a directory stops running for any reason, and does not count
-while that directory runs again. It is *released* if all members have the absent member's data:
+An absence begins when a member with a data directory stops running for any reason, and is ignored
+while the directory is in use again. The absence is *released* once all members have the absent
+member's data, which happens in two ways:
 
-* The member left, and all others had acknowledged its data.
-* The member left before all had, and says so in its claim (`has_unsent`). Its last write is then a
-  handoff record. A member that has this record, and everything that its writer had seen, lacks
+* The member left after all members had acknowledged its data.
+* The member left earlier, and set `has_unsent` in its claim. Its last write is then a handoff
+  record. A member that has this record, and everything the record's writer had seen, is missing
   nothing.
 
-Each member saves the absences that it knows. A few members also publish them in an internal map, so
-that members that join later wait as well.
+Every member persists the absences it knows about. A few members also publish them in an internal
+map, so that members that join later wait as well.
 """
 
 from __future__ import annotations
@@ -33,17 +35,17 @@ from coterie.gossip.peer_context import Shared
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-RECENT = 3600 * SECOND
-"""How long after its departure a directory is still an acceptor of parked lanes (`lanes.py`)."""
+RECENT_ABSENCE_NS = 3600 * SECOND
+"""How long a departed directory remains an acceptor of parked lanes (see `lanes.py`)."""
 
-PUBLISHERS = 8
-"""The number of members that publish an absence: those with the lowest names."""
+PUBLISHER_COUNT = 8
+"""How many members publish an absence. The members with the lowest names are chosen."""
 
-PRUNE_INTERVAL = 60 * SECOND
+PRUNE_INTERVAL_NS = 60 * SECOND
 
 
 class Absence(NamedTuple):
-    """The latest absence of a data directory. Of two, the greater one is the newer one."""
+    """The latest absence of a data directory. Newer absences compare greater."""
 
     epoch: int
     is_released: bool
@@ -56,7 +58,7 @@ class Absence(NamedTuple):
 
 
 class Absences:
-    """The absent data directories that one member knows."""
+    """The absent data directories known to this member."""
 
     def __init__(
         self,
@@ -77,30 +79,29 @@ class Absences:
         self._noticed: dict[str, int] = {}
         """The uptime at which this process learned of each absence."""
         self._awaited: dict[str, None] = {}
-        """The absences that are neither released nor beyond the horizon."""
+        """The absences that are neither released nor past the horizon."""
         self._present: dict[str, Claim] = {}
         """The running members that have a directory, by name."""
         self._unread: dict[str, None] = {}
-        """The entries of the map that have changed, or whose release this member cannot trust
-        yet."""
+        """Map entries that have changed, or whose release cannot be trusted yet."""
         self.unpublished: dict[str, None] = {}
 
     def start(self) -> None:
-        """Load the saved absences. The members that the previous run knew count as absent too."""
+        """Load the persisted absences. Members known before the restart count as absent too."""
         for directory, record in self._persistence.absences().items():
             try:
                 absence = _parse(unpack(record))
             except CrdtError:
                 absence = None
             if absence is not None:
-                self._learn(directory, absence, is_saved=True)
+                self._record(directory, absence, is_saved=True)
         for claim in self._membership.absent():
             known = self._known.get(directory_id(claim.key))
             if has_disk(claim.more) and (known is None or known.epoch < claim.epoch):
-                self._learn(directory_id(claim.key), self._absence_of(claim), is_saved=True)
+                self._record(directory_id(claim.key), self._absence_of(claim), is_saved=True)
         self._shared.work.add("absences")
 
-    # Questions.
+    # Queries.
 
     def awaited(self) -> list[str]:
         """Return the names of the absent members for which tombstones must be kept."""
@@ -127,7 +128,7 @@ class Absences:
         return [
             directory
             for directory, absence in self._known.items()
-            if self._age(directory) < RECENT or absence.name in expected
+            if self._age(directory) < RECENT_ABSENCE_NS or absence.name in expected
         ]
 
     def _age(self, directory: str) -> int:
@@ -137,33 +138,33 @@ class Absences:
     def _running(self) -> set[str]:
         return {directory_id(claim.key) for claim in (self._membership.me, *self._present.values())}
 
-    # What this member sees.
+    # Local observations.
 
     def member_changed(self, name: str) -> None:
         """Update the absences after the claim about a member has changed."""
-        claim, former = self._membership.get(name), self._present.pop(name, None)
-        if former is not None and (claim is None or claim.key != former.key):
-            self._on_missed(former, was_running=True)
+        claim, previous = self._membership.get(name), self._present.pop(name, None)
+        if previous is not None and (claim is None or claim.key != previous.key):
+            self._on_absent(previous, was_running=True)
         if claim is None or claim is self._membership.me or not has_disk(claim.more):
             return
         if not claim.state.running:
-            self._on_missed(claim, was_running=former is not None)
+            self._on_absent(claim, was_running=previous is not None)
             return
         self._present[name], directory = claim, directory_id(claim.key)
         if directory in self._known and not self._known[directory].is_released:
             self._forget(directory)
 
-    def _on_missed(self, claim: Claim, *, was_running: bool) -> None:
+    def _on_absent(self, claim: Claim, *, was_running: bool) -> None:
         directory, absence = directory_id(claim.key), self._absence_of(claim)
         known = max(
             filter(None, (self._known.get(directory), self._entry(directory))), default=None
         )
         if was_running and known is not None and known.epoch > absence.epoch:
-            # A copy of the directory has run since, or the member's clock went back.
+            # A clone of the directory has run since, or the member's clock went back.
             absence = absence._replace(epoch=known.epoch + 1)
-        mine = self._known.get(directory)
-        if was_running or mine is None or mine[:3] < absence[:3]:
-            self._learn(directory, absence)
+        local = self._known.get(directory)
+        if was_running or local is None or local[:3] < absence[:3]:
+            self._record(directory, absence)
 
     def _absence_of(self, claim: Claim) -> Absence:
         is_released = claim.state is LEFT and not claim.accuser and not has_unsent(claim.more)
@@ -171,7 +172,7 @@ class Absences:
         is_confirmed = self._clock.is_confirmed
         return Absence(claim.epoch, is_released, claim.incarnation, is_confirmed, since, claim.name)
 
-    def _learn(self, directory: str, absence: Absence, *, is_saved: bool = False) -> None:
+    def _record(self, directory: str, absence: Absence, *, is_saved: bool = False) -> None:
         known = self._known.get(directory)
         if known is not None and absence <= known:
             return
@@ -197,7 +198,7 @@ class Absences:
     def _prune(self, _: int) -> None:
         self.awaited()
         for directory in [*self._known]:
-            if directory not in self._awaited and self._age(directory) >= RECENT:
+            if directory not in self._awaited and self._age(directory) >= RECENT_ABSENCE_NS:
                 self._forget(directory)
         self._shared.work.add("absences")
 
@@ -213,47 +214,48 @@ class Absences:
         return max(filter(None, versions), default=None)
 
     def settle(self, now: int) -> None:
-        """Read the entries of the map that have changed."""
+        """Process the map entries that have changed."""
         running = self._running() if self._unread else set()
         for directory in [*self._unread]:
             absence, known = self._entry(directory), self._known.get(directory)
             if absence is not None and absence.is_released:
                 if not self._map.is_caught_up(directory):
                     if directory not in running:
-                        self._learn(directory, absence._replace(is_released=False))
+                        self._record(directory, absence._replace(is_released=False))
                     self._shared.work.add("absences")
                     continue
-                self._learn(directory, absence)
+                self._record(directory, absence)
             elif absence is not None and known is not None and known.is_released:
-                self._learn(directory, absence)
-                self.unpublished[directory] = None  # the publisher may have missed the release
+                self._record(directory, absence)
+                # Publish again, because the original publisher may have missed the release.
+                self.unpublished[directory] = None
             elif absence is not None and directory not in running:
-                self._learn(directory, absence)
+                self._record(directory, absence)
             del self._unread[directory]
         if self._known and "prune" not in self._timers:
-            self._timers.set("prune", now + PRUNE_INTERVAL, self._prune)
+            self._timers.set("prune", now + PRUNE_INTERVAL_NS, self._prune)
 
     def publish(self) -> None:
-        """Write the absences that the map lacks, if this member is one of the publishers."""
+        """Write new absences to the replicated map, if this member is a publisher."""
         if not self._shared.readiness.ready or not self._maps.is_open:
             return
         directories, self.unpublished = self.unpublished, {}
         me, others = self._membership.me, self._membership.others()
-        if me.name not in nsmallest(PUBLISHERS, (claim.name for claim in (me, *others))):
+        if me.name not in nsmallest(PUBLISHER_COUNT, (claim.name for claim in (me, *others))):
             return
         self.awaited()
         running = self._running()
         for directory in directories:
             absence, published = self._known[directory], self._entry(directory)
             if absence.is_released:
-                is_news = (
+                should_publish = (
                     published is not None and not published.is_released and published < absence
                 )
             else:
-                is_news = directory in self._awaited and directory not in running
+                should_publish = directory in self._awaited and directory not in running
                 # Members notice the same absence at slightly different times.
-                is_news &= published is None or published[:3] < absence[:3]
-            if is_news:
+                should_publish &= published is None or published[:3] < absence[:3]
+            if should_publish:
                 self._write(directory, absence)
 
     def record_handoff(self) -> None:

@@ -1,13 +1,13 @@
-"""Baselines: the events that all messages would otherwise tell of, told once.
+"""Baselines: a shared prefix of the causal context, which keeps contexts short on the wire.
 
-Every message with data has the causal context under which it was read, and every boot of a node
-that ever wrote is a replica in it. So the members agree on a *baseline*, which has what they have
-all seen of the replicas so far, and a context tells only what is beyond it. A baseline is known by
-the hash of its events: who receives a message that stands on an unknown one asks its sender, and
-handles the message when the answer has come.
+Every data message carries the causal context under which it was read, and every process that ever
+wrote appears in the context as a replica. To stop contexts from growing with each restart, the
+members agree on a *baseline* of dots they have all seen, and encode contexts relative to it. A
+baseline is identified by the hash of its dots. A member that receives a message with an unknown
+baseline requests the baseline from the sender, and handles the message after the response arrives.
 
-One member makes a new baseline when contexts have become long again, and the others take it over as
-soon as they have seen its events. If several make one, the baseline with more events wins.
+When contexts have grown long again, one member creates a new baseline. The other members adopt it
+as soon as they have seen all its dots. If several members create a baseline, the largest wins.
 """
 
 from __future__ import annotations
@@ -25,11 +25,13 @@ from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.messages import BaselineOf, BaselineWanted
 
 WAITING = 256
-"""The most messages that wait for a baseline. What is lost with others is pulled."""
+"""Maximum number of messages waiting for a baseline. Updates in evicted messages are pulled
+later.
+"""
 
 
 class Baselines:
-    """Knows and renews the baseline of one member's store."""
+    """Fetches, serves and advances the baseline of the local store."""
 
     def __init__(self, shared: Shared, store: Store) -> None:
         self._membership = shared.membership
@@ -38,70 +40,75 @@ class Baselines:
         self._outbox = shared.outbox
         self._store = store
         self._waiting: list[tuple[bytes, str, Callable[[int], None]]] = []
-        """The messages that wait: the baseline, the sender, and how the message is handled."""
+        """The baseline ID, sender and handler of each deferred message."""
 
     def holds_back(
         self, data: bytes, sender: Claim | None, handle: Callable[[int], None], now: int
     ) -> bool:
-        """Whether a message has to wait for its baseline; `handle` is called when that is there.
-        That of an unknown sender is given up: what it had is pulled.
+        """Defer a message if its baseline is unknown, and return whether the message must wait.
+
+        `handle` is called when the baseline arrives. A message from an unknown sender is dropped
+        instead, and its updates are pulled later.
         """
-        wanted = baseline_of(data)
-        if not wanted or wanted in self._store.baselines:
+        baseline_id = baseline_of(data)
+        if not baseline_id or baseline_id in self._store.baselines:
             return False
         if sender is None:
             return True
-        self._waiting = [*self._waiting[-WAITING + 1 :], (wanted, sender.name, handle)]
+        self._waiting = [*self._waiting[-WAITING + 1 :], (baseline_id, sender.name, handle)]
         if ("baseline", sender.name) not in self._timers:
-            self._ask(sender, wanted, now)
+            self._request(sender, baseline_id, now)
         return True
 
-    def _ask(self, sender: Claim, wanted: bytes, now: int) -> None:
-        self._outbox.send_message(sender, BaselineWanted(wanted, self._store.context.baseline.id))
-        again = now + self._timing.pull_timeout
-        self._timers.set(("baseline", sender.name), again, lambda _: None)
+    def _request(self, sender: Claim, baseline_id: bytes, now: int) -> None:
+        self._outbox.send_message(
+            sender, BaselineWanted(baseline_id, self._store.context.baseline.id)
+        )
+        # This timer does nothing when it fires. It only limits the rate of requests to `sender`.
+        retry_at = now + self._timing.pull_timeout
+        self._timers.set(("baseline", sender.name), retry_at, lambda _: None)
 
     def on_wanted(self, message: BaselineWanted, sender: Claim) -> None:
-        """Tell a member what is in a baseline, beyond the one that it has."""
+        """Send the requested baseline, relative to the requester's own baseline if possible."""
         known = self._store.baselines
         if message.id not in known:
             return
-        events, since = CausalContext(baseline=known[message.id]), b""
+        dots, since = CausalContext(baseline=known[message.id]), b""
         if message.known in known:
-            held = CausalContext(baseline=known[message.known])
-            if events.covers(held):
-                events, since = CausalContext(events.beyond(held)), message.known
-        data = encode(STORE, Fragment({}, events))
+            requester_dots = CausalContext(baseline=known[message.known])
+            if dots.covers(requester_dots):
+                dots, since = CausalContext(dots.beyond(requester_dots)), message.known
+        data = encode(STORE, Fragment({}, dots))
         self._outbox.send_message(sender, BaselineOf(message.id, since, data))
 
     def on_baseline(self, message: BaselineOf, sender: str, now: int) -> None:
-        """Learn a baseline, and handle the messages that waited for it."""
+        """Store a received baseline, and handle the messages that were waiting for it."""
         known = self._store.baselines
         if message.since and message.since not in known:
             return
         self._timers.stop(("baseline", sender))
         if message.id not in known:
-            events = CausalContext()
+            dots = CausalContext()
             if message.since:
-                events = CausalContext(baseline=known[message.since])
+                dots = CausalContext(baseline=known[message.since])
             try:
-                events.merge(decode_fragment(message.events).known)
+                dots.merge(decode_fragment(message.events).known)
             except CrdtError:
                 raise Dropped("malformed") from None
-            baseline = events.as_baseline()
+            baseline = dots.as_baseline()
             if baseline.id != message.id:
                 raise Dropped("malformed")
             self._store.learn_baseline(baseline)
         waiting, self._waiting = self._waiting, []
-        for wanted, name, handle in waiting:
-            if wanted == message.id:
+        for baseline_id, name, handle in waiting:
+            if baseline_id == message.id:
                 handle(now)
             else:
-                self._waiting.append((wanted, name, handle))
-        self.look()
+                self._waiting.append((baseline_id, name, handle))
+        self.maybe_rebase()
 
-    def look(self) -> None:
-        """Take over a baseline with more events, or make one if contexts have become long."""
+    def maybe_rebase(self) -> None:
+        """Adopt a larger baseline, or create a new baseline if contexts have grown long."""
         store = self._store
         latest = max(
             (store.context.baseline, *store.baselines.values()),
@@ -110,12 +117,15 @@ class Baselines:
         if latest is not store.context.baseline:
             store.stand_on(latest)
         running = [other.name for other in self._membership.others()]
-        # The others make one only where the first member does not: else there would be several.
-        least = WIDE if self._membership.me.name < min(running, default="\U0010ffff") else 2 * WIDE
-        if store.context.width > least + len(running) + 1:
+        # The member with the lowest name has a lower threshold, so that normally no other member
+        # creates a competing baseline.
+        threshold = (
+            WIDE if self._membership.me.name < min(running, default="\U0010ffff") else 2 * WIDE
+        )
+        if store.context.width > threshold + len(running) + 1:
             store.stand_on(store.context.as_baseline())
 
     def forget(self, name: str) -> None:
-        """A member is gone or runs anew."""
+        """Drop the deferred messages of a member that is gone or has restarted."""
         self._waiting = [waiting for waiting in self._waiting if waiting[1] != name]
         self._timers.stop(("baseline", name))

@@ -1,19 +1,21 @@
-"""Returns the rights of bounded counters to the cluster when the process that has them exits.
+"""Returns the rights of bounded counters to the cluster when the process that holds them exits.
 
-Each start of a node is a new replica, and only a replica with rights can decrement. So every exited
-replica needs exactly one *heir*, which takes its rights, including any that are transferred to it
-later:
+Every start of a node creates a new replica, and only a replica with rights can decrement. Each
+exited replica therefore needs exactly one *heir*, which takes its rights, including any rights
+transferred to the replica later:
 
 * A member that leaves transfers its rights to its successor, and names the successor as its heir in
   an internal map.
-* If it has no successor, because it crashed or was alone, its heir is the next process that starts
-  from its data directory.
-* The heir of a member that an operator forces to leave is the member at which the operator does so.
-  If that member is no longer listed, its replica is unknown. The operator's member then takes the
-  rights of all replicas that no listed member has, provided that no expected member is missing.
+* If a member has no successor, because it crashed or was alone, its heir is the next process that
+  starts from its data directory.
+* If an operator forces a member to leave, the heir is the member that executes the command. If the
+  removed member is no longer in the member table, its replica is unknown. The executing member then
+  takes the rights of all replicas that belong to no listed member, provided that no expected member
+  is missing.
 
-Rights that two heirs take can be spent twice. So a member that runs from a copy of another member's
-directory takes none (`copies.py`), and returns what it took before it found out.
+Rights taken by two heirs could be spent twice. A member that runs from a clone of another member's
+directory therefore takes no rights (see `gossip/clone_detection.py`), and returns any rights it
+took before the clone was detected.
 """
 
 from __future__ import annotations
@@ -30,16 +32,16 @@ from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 LOOKED_AT = 64
-"""The maximum number of values that one step scans: about a millisecond."""
+"""Maximum number of values to scan in one slice, which takes about a millisecond."""
 
-PAUSE = 10 * MILLISECOND
+SCAN_INTERVAL_NS = 10 * MILLISECOND
 
-AT_ONCE = 4096
-"""The maximum number of values that are scanned when the result is needed immediately."""
+MAX_BLOCKING_SCAN_VALUES = 4096
+"""Maximum number of values to scan when the result is needed immediately."""
 
 
 class Rights:
-    """Passes this member's rights on, and takes the rights of the replicas whose heir it is."""
+    """Hands off this member's rights, and takes the rights of the replicas it is heir to."""
 
     def __init__(self, shared: Shared, store: Store, maps: InternalMaps) -> None:
         self._membership = shared.membership
@@ -51,38 +53,40 @@ class Rights:
         self._heirs: dict[str, str] = {}
         """The heir that each replica named when it left."""
         self._unread: dict[str, None] = {}
-        """The entries of the map that have changed, or whose writers this member lags behind."""
+        """Map entries that have changed, or whose writers are ahead of this member."""
         self._adopted: dict[str, bytes] = {}
-        """The earlier replicas of this directory, and those of members that were forced to leave.
-        Each of the latter has the key of its member."""
+        """Earlier replicas of this data directory, and replicas of members that were forced to
+        leave. The latter map to the key of their member.
+        """
         self._inherited: set[str] = set()
-        """All replicas whose heir this process is."""
+        """All replicas that this process is heir to."""
         self._scan: Iterator[BoundedCounter | None] | None = None
-        self._takes_unlisted = self._has_given = False
+        self._takes_unlisted = self._has_handed_off = False
         self._recipient = ""
-        """The replica to which this member passes all its rights: it may be in no list, and may not
-        have written."""
+        """The replica that receives all of this member's rights. It may be unlisted, and may never
+        have written.
+        """
 
     @property
     def is_busy(self) -> bool:
         """Whether there are rights to take."""
         return self._scan is not None or bool(self._store.changed_rights)
 
-    # Giving.
+    # Handing off rights.
 
     def has_counters(self) -> bool:
-        """Return whether any bounded counter exists, or there are too many values to tell."""
+        """Return True if a bounded counter exists, or if there are too many values to check."""
         counters = self._store.every(BoundedCounter)
-        return any(each is not None for each in islice(counters, AT_ONCE)) or any(
+        return any(each is not None for each in islice(counters, MAX_BLOCKING_SCAN_VALUES)) or any(
             True for _ in counters
         )
 
     def give(self) -> None:
-        """Transfer all rights to another member without asking it, and take no more."""
+        """Transfer all rights to another member without its consent, and stop inheriting."""
         self.pass_on(None, self._membership.others())
 
     def pass_on(self, successor: Claim | None, others: Sequence[Claim]) -> bool:
-        """Transfer all rights to `successor`, or else to one of `others`, and take no more.
+        """Transfer all rights to `successor`, or else to one of `others`, and stop inheriting.
 
         Returns:
             Whether the successor is now the heir of this replica.
@@ -90,7 +94,7 @@ class Rights:
         recipient = successor or min(others, key=lambda other: other.name, default=None)
         if recipient is not None:
             self._transfer_all(recipient)
-        self._has_given, self._scan, self._store.changed_rights = True, None, None
+        self._has_handed_off, self._scan, self._store.changed_rights = True, None, None
         if successor is None or not self.has_counters():
             return False
         ttl = min(self._horizon / SECOND, TTL_MAX)
@@ -98,7 +102,7 @@ class Rights:
         return True
 
     def give_back(self, original: Claim) -> None:
-        """Return everything to the member of whose directory this one runs a copy."""
+        """Return all rights to `original`, the member whose data directory this process cloned."""
         self._adopted, self._takes_unlisted = {}, False
         self._update_inherited()
         self._transfer_all(original)
@@ -109,14 +113,14 @@ class Rights:
         self._recipient = replica_name(recipient.more)
         counters = (each for each in self._store.every(BoundedCounter) if each is not None)
         with self._store.unlimited():
-            for counter in islice(counters, AT_ONCE):
+            for counter in islice(counters, MAX_BLOCKING_SCAN_VALUES):
                 self._inherit(counter)
                 if counter.rights:
                     # If the recipient's total would overflow, the rights stay with this replica.
                     with suppress(CrdtError):
                         counter.transfer(counter.rights, self._recipient)
 
-    # Taking.
+    # Inheriting rights.
 
     def adopt(self, replicas: Iterable[str]) -> None:
         """Become the heir of earlier replicas of this data directory."""
@@ -137,7 +141,7 @@ class Rights:
             self._update_inherited()
 
     def take_unlisted(self) -> None:
-        """Take the rights of all replicas that no listed member has."""
+        """Take the rights of all replicas that belong to no listed member."""
         self._takes_unlisted = True
         self._begin_scan()
 
@@ -148,33 +152,33 @@ class Rights:
 
     def _update_inherited(self) -> None:
         """Find the replicas whose chain of heirs ends at this process."""
-        named: dict[str, list[str]] = {}
+        predecessors: dict[str, list[str]] = {}
         for replica, heir in self._heirs.items():
-            named.setdefault(heir, []).append(replica)
+            predecessors.setdefault(heir, []).append(replica)
         own = (self._store.replica, *self._adopted)
-        left, inherited = [replica for replica in own if replica not in self._heirs], set[str]()
-        while left:
-            inherited.add(replica := left.pop())
-            left += named.pop(replica, ())
+        pending, inherited = [replica for replica in own if replica not in self._heirs], set[str]()
+        while pending:
+            inherited.add(replica := pending.pop())
+            pending += predecessors.pop(replica, ())
         inherited.discard(self._store.replica)
-        is_more, self._inherited = not inherited <= self._inherited, inherited
+        has_grown, self._inherited = not inherited <= self._inherited, inherited
         if not inherited:
             self._store.changed_rights = None
-        elif is_more:
+        elif has_grown:
             self._begin_scan()
 
     def _begin_scan(self) -> None:
-        if not self._has_given:
+        if not self._has_handed_off:
             self._store.changed_rights = {}
             self._scan = self._store.every(BoundedCounter)
             self._work.add("rights")
 
     def settle(self, now: int) -> None:
-        """Read the entries of the map that have changed, and take rights that have arrived."""
+        """Process the map entries that have changed, and take any newly arrived rights."""
         if self._unread:
             self._read_heirs()
         if self.is_busy and "scan" not in self._timers:
-            self._step(now)
+            self._scan_slice(now)
 
     def _read_heirs(self) -> None:
         readable = [replica for replica in self._unread if self._map.is_caught_up(replica)]
@@ -190,12 +194,13 @@ class Rights:
         if self._unread:
             self._work.add("rights")
 
-    def _step(self, now: int) -> None:
-        """Take the rights in some counters, and schedule the next step."""
+    def _scan_slice(self, now: int) -> None:
+        """Take the rights in the next slice of counters, and schedule the following slice."""
         store = self._store
         if store.frozen or not self.is_busy:
             return
-        # A program may wait inside a batch, and sorting all keys at once would take too long.
+        # The application may be suspended inside a batch, and sorting all keys in a single slice
+        # would take too long.
         if not store.in_batch and not store.order.advance():
             counters = [*islice(self._scan or (), LOOKED_AT)]
             is_scanned = len(counters) < LOOKED_AT
@@ -211,19 +216,21 @@ class Rights:
             if is_scanned:
                 self._scan, self._takes_unlisted = None, False
         if self.is_busy:
-            self._timers.set("scan", now + PAUSE, self._step)
+            self._timers.set("scan", now + SCAN_INTERVAL_NS, self._scan_slice)
 
     def _inherit(self, counter: BoundedCounter) -> None:
         exited = self._unlisted_in(counter) if self._takes_unlisted else ()
         for replica in (*sorted(self._inherited), *exited):
             counter.inherit(replica)
 
-    # Questions.
+    # Queries.
 
     def are_left(self) -> bool:
-        """Return whether there are rights that no listed member has, or too many values to tell."""
+        """Return True if an unlisted replica has rights, or if there are too many values to
+        check.
+        """
         counters = self._store.every(BoundedCounter)
-        for counter in islice(counters, AT_ONCE):
+        for counter in islice(counters, MAX_BLOCKING_SCAN_VALUES):
             if counter is not None and any(map(counter.rights_of, self._unlisted_in(counter))):
                 return True
         return any(True for _ in counters)
@@ -236,8 +243,9 @@ class Rights:
         if other is not None and other.state.running and other.more:
             return replica_name(other.more)
         if name == self._recipient or name in self._listed() or self._store.context.last(name):
-            return name  # a replica, as programs could name it before
-        raise CrdtError(f"no running member is called {name!r}, so nothing was transferred")
+            # For backward compatibility, applications may also name a replica directly.
+            return name
+        raise CrdtError(f"cannot transfer rights: no running member is named {name!r}")
 
     def _listed(self) -> dict[str, None]:
         """Return the replicas of the members that are listed and did not leave."""

@@ -1,11 +1,12 @@
-"""Lets entries with a time to live end: each member does so by itself, without a datagram.
+"""Expires entries that have a TTL. Every member does so independently, without any messages.
 
-`coterie.crdt.expiry` has the rules, and `coterie.gossip.cluster_clock` the time. This is their
-timer, and works in steps: a million entries that end at once stop the member for some milliseconds
-at a time.
+`coterie.crdt.expiry` defines the rules, and `coterie.gossip.cluster_clock` provides the time. This
+module runs the timer. It works in slices, so even a million entries that expire together block the
+member for only a few milliseconds at a time.
 
-A clock may be wrong, so what has ended is hidden at once, and dropped when that is certain. Where
-this member has written under a clock that turned out to be wrong, it writes the ends anew.
+Clocks can be wrong, so an expired entry is hidden immediately but dropped only once its expiry is
+confirmed. If this member wrote entries while its clock was wrong, it rewrites them with corrected
+expiry times.
 """
 
 from __future__ import annotations
@@ -24,48 +25,54 @@ from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 ENDED_AT_ONCE = 500
-"""The most keys of one step, which takes some milliseconds."""
+"""Maximum number of keys to process in one slice, which takes a few milliseconds."""
 
 KEEP = 60 * SECOND
-"""How long a write that has ended is kept for members that may lack it: the same as the greatest
-drift of a clock that others follow. After that, its event is passed on without it. It is also the
-time between two looks whether the end of a write is certain."""
+"""How long an expired write is retained for members that may be missing it.
 
-LOOK_EVERY = SECOND
-"""How often the clocks are looked at: a long time without a look counts as a sleep."""
+This equals the maximum drift of a clock that other members follow. Afterwards, only the write's dot
+is replicated. It is also the interval between checks of whether an expiry is confirmed.
+"""
 
-CORRECT_AFTER = 3 * SECOND
-"""How long a new time has to hold before ends are written anew: others may know better."""
+CLOCK_CHECK_INTERVAL_NS = SECOND
+"""Interval between clock readings. A long gap between readings is interpreted as a host sleep."""
 
-OVERDUE = 2 * STEP
+CORRECTION_DELAY_NS = 3 * SECOND
+"""How long to wait after a clock step before correcting expiry times, because other members may
+still contradict the new time.
+"""
+
+OVERDUE_THRESHOLD_NS = 2 * STEP
 """An entry that arrives expired by more than this may come from a writer whose clock is behind."""
 
 OVERDUE_GRACE = 10 * SECOND
-"""How long such a writer has to compare its clock and to correct the entry."""
+"""How long the writer of an overdue entry has to check its clock and correct the entry."""
 
 
 class Endings:
-    """Hides and drops what has ended in one member's store."""
+    """Hides and drops the expired entries of the local store."""
 
     def __init__(self, timers: Timers, store: Store, clock: CommonClock) -> None:
         self._timers = timers.scope(Endings)
         self._store = store
         self._clock = clock
         self._changes = clock.changes
-        """The times at which the clock was set that are known here."""
-        self._look_at = 0
-        self._planned: int | None = None
-        """The end that the timer is set for."""
+        """The clock steps that have already been handled."""
+        self._next_clock_check = 0
+        self._scheduled_expiry: int | None = None
+        """The expiry time for which the timer is set."""
         self._kept: deque[tuple[int, bytes]] = deque()
-        """The keys with writes that ended and are not dropped yet, with the time of the next
-        look."""
-        self._earlier = store.context.copy()
-        """What is from before a start or a sleep, until our clock is sure: it may have been set
-        meanwhile."""
+        """Keys with expired writes that cannot be dropped yet, each with its next check time."""
+        self._untrusted_writes = store.context.copy()
+        """The writes made before the last start or host sleep. The clock may have been set since,
+        so they are not dropped until the clock is trusted.
+        """
         self._written: list[bytes] = []
-        """The keys whose ends may have to be written anew."""
+        """Keys whose expiry times may need to be corrected."""
         self._slept_after = 0
-        """The last update of this process before its host slept. The uptime may be wrong since."""
+        """The last update of this process before its host slept. The uptime may have been wrong
+        since then.
+        """
         self._grace_until = 0
         self._needs_confirmation = False
         """Whether some expiry has to be moved earlier once a majority confirms the time."""
@@ -73,65 +80,72 @@ class Endings:
         self.on_clock_change: Callable[[int], None] = lambda _: None
 
     def plan(self, now: int) -> None:
-        """Set the timer, if there is an earlier end than it is set for, or the clock was set."""
+        """Reschedule the expiry timer if the next expiry has changed or the clock was stepped."""
         ends = self._store.ends
-        if now >= self._look_at:
-            self._look_at = now + LOOK_EVERY
+        if now >= self._next_clock_check:
+            self._next_clock_check = now + CLOCK_CHECK_INTERVAL_NS
             self._clock()
             if self._needs_confirmation and self._clock.is_confirmed:
-                self._timers.set("wrong ends", now, self.correct_writes)
+                self._timers.set("correct", now, self.correct_writes)
                 self._announced = ()
             if self._clock.changes is not self._announced:
                 self._announced = self._clock.changes
                 self.on_clock_change(now)
         if ends.at or ends.hidden:
             if self._clock.changes is not self._changes:
-                self._follow_clock(now)
-            elif ends.at and ends.next != self._planned:
-                if (ends.next or 0) < min(self._clock() - OVERDUE, self._planned or MAX_TIMESTAMP):
+                self._on_clock_step(now)
+            elif ends.at and ends.next != self._scheduled_expiry:
+                if (ends.next or 0) < min(
+                    self._clock() - OVERDUE_THRESHOLD_NS, self._scheduled_expiry or MAX_TIMESTAMP
+                ):
                     self._grace_until = now + OVERDUE_GRACE
-                self._set(now)
+                self._set_timer(now)
 
-    def _follow_clock(self, now: int) -> None:
-        """The clock was set, or this machine slept."""
+    def _on_clock_step(self, now: int) -> None:
+        """Schedule an expiry pass and a correction after a clock step or a host sleep."""
         self._changes = self._clock.changes
         if any(change.slept for change in self._changes):
-            self._earlier = self._store.context.copy()
-            self._slept_after = self._earlier.last(self._store.replica)
-        self._timers.set("ending", now + MILLISECOND, self._end)
-        self._timers.set("wrong ends", now + CORRECT_AFTER, self.correct_writes)
+            self._untrusted_writes = self._store.context.copy()
+            self._slept_after = self._untrusted_writes.last(self._store.replica)
+        self._timers.set("expire", now + MILLISECOND, self._end)
+        self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
 
-    def _set(self, now: int) -> None:
+    def _set_timer(self, now: int) -> None:
         ends = self._store.ends
-        end = self._planned = ends.next
-        waits = [0] if self._store.ended else []
-        waits += [end - self._clock()] if end is not None else []
-        waits += [self._kept[0][0] - now] if self._kept else []
-        if waits:  # a millisecond at least: others come first
-            self._timers.set("ending", now + max(MILLISECOND, min(waits)), self._end)
+        expires_at = self._scheduled_expiry = ends.next
+        delays = [0] if self._store.ended else []
+        delays += [expires_at - self._clock()] if expires_at is not None else []
+        delays += [self._kept[0][0] - now] if self._kept else []
+        # Wait at least a millisecond, so that other work gets a turn.
+        if delays:
+            self._timers.set("expire", now + max(MILLISECOND, min(delays)), self._end)
 
     def _end(self, now: int) -> None:
         self._clock()
-        if self._clock.changes is not self._changes:  # after a sleep, this comes first
-            self._follow_clock(now)
+        # After a host sleep, this timer may fire before `plan` has noticed the clock change.
+        if self._clock.changes is not self._changes:
+            self._on_clock_step(now)
             return
         store = self._store
         store.ends.hide(ENDED_AT_ONCE)
-        # Until the writer of an entry had time to put its end right, nothing is dropped.
-        times = (0, 0) if "wrong ends" in self._timers else self._lower_bounds()
+        # Drop nothing until the writer of an entry has had time to correct its expiry.
+        bounds = (0, 0) if "correct" in self._timers else self._lower_bounds()
         for _ in range(min(ENDED_AT_ONCE, len(store.ended))):
             key, _ = store.ended.popitem()
-            self._drop(key, (0, 0) if now < self._grace_until else times, now, at_once=False)
+            self._drop(key, (0, 0) if now < self._grace_until else bounds, now, at_once=False)
         for _ in range(ENDED_AT_ONCE):
             if not self._kept or self._kept[0][0] > now:
                 break
-            self._drop(self._kept.popleft()[1], times, now, at_once=True)
-        self._set(now)
+            self._drop(self._kept.popleft()[1], bounds, now, at_once=True)
+        self._set_timer(now)
 
-    def is_over(self, end: int, write: Dot) -> bool:
-        """Whether it is certain that the end has passed which this write gives to something."""
+    def has_expired(self, expires_at: int, write: Dot) -> bool:
+        """Return whether the time `expires_at`, which was set by `write`, has certainly passed."""
         own, foreign = self._lower_bounds()
-        return end <= (own if self._is_own(write) else foreign) and write not in self._earlier
+        return (
+            expires_at <= (own if self._is_own(write) else foreign)
+            and write not in self._untrusted_writes
+        )
 
     def _is_own(self, write: Dot) -> bool:
         return write[0] == self._store.replica and write[1] > self._slept_after
@@ -140,23 +154,25 @@ class Endings:
         """Return the times up to which the writes of this process, and other writes, have expired.
 
         This process keeps its own writes consistent with its time, even if that time is wrong. The
-        writes in `_earlier` may expire later than either result says.
+        writes in `_untrusted_writes` may expire later than either result says.
         """
-        if self._earlier and self._clock.is_sure:
-            self._earlier = CausalContext()
+        if self._untrusted_writes and self._clock.is_sure:
+            self._untrusted_writes = CausalContext()
         return self._clock.certain(), self._clock.confirmed()
 
-    def _drop(self, key: bytes, times: tuple[int, int], now: int, *, at_once: bool) -> None:
+    def _drop(self, key: bytes, bounds: tuple[int, int], now: int, *, at_once: bool) -> None:
         store = self._store
         is_own = all(self._is_own(write[1:3]) for write in store.entries.get(key, ()))
-        certain = times[0] if is_own else times[1]
-        if not store.drop_ended(key, at_once=at_once, certain=certain, doubted=self._earlier):
+        certain = bounds[0] if is_own else bounds[1]
+        if not store.drop_ended(
+            key, at_once=at_once, certain=certain, doubted=self._untrusted_writes
+        ):
             self._kept.append((now + KEEP, key))
 
-    # Writes of this member under a wrong clock.
+    # Correcting local writes made under a wrong clock.
 
     def correct_writes(self, now: int) -> None:
-        """Begin to correct the expiry of the writes that this process made before a clock step."""
+        """Start correcting the expiry of the writes that this process made before a clock step."""
         self._needs_confirmation = False
         if self._clock.changes:
             self._written = list({**self._store.ends.at, **self._store.ends.hidden})
@@ -168,15 +184,17 @@ class Endings:
         A later expiry is always safe. An earlier one destroys the entry if the new time is wrong,
         so it waits until a majority confirms that time.
         """
-        ahead = self._clock.correction(write[1]) if write[0] == self._store.replica else 0
-        if ahead < 0 and not self._clock.is_confirmed:
+        offset = self._clock.correction(write[1]) if write[0] == self._store.replica else 0
+        if offset < 0 and not self._clock.is_confirmed:
             self._needs_confirmation = True
             return 0
-        return ahead
+        return offset
 
     def _correct(self, now: int) -> None:
-        """Let writes live for as long as they were to. Only what a reader would see is written
-        anew, with its former stamp: so a later write of another member still wins.
+        """Rewrite the next slice of entries so that they live for their intended TTL.
+
+        Only the winning write of each key is rewritten. It keeps its timestamp, so a later write by
+        another member still wins.
         """
         store = self._store
         if store.frozen:
@@ -184,21 +202,21 @@ class Endings:
         if not store.in_batch:
             writes: list[tuple[bytes, Payload, int]] = []
             for key in self._written[-ENDED_AT_ONCE:]:
-                stamp, replica, event, payload = (*store.entries.get(key, ()), NOBODY)[0]
-                ahead = self.correction((replica, event))
-                if ahead and type(payload) in ENDING:
-                    end = max(0, payload.end + ahead // TENTH)
-                    store.will_end(key, end)
-                    writes.append((key, Timed.of(end, payload.data[END_BYTES:]), stamp))
+                stamp, replica, counter, payload = (*store.entries.get(key, ()), NO_WRITE)[0]
+                offset = self.correction((replica, counter))
+                if offset and type(payload) in ENDING:
+                    expires_at = max(0, payload.end + offset // TENTH)
+                    store.will_end(key, expires_at)
+                    writes.append((key, Timed.of(expires_at, payload.data[END_BYTES:]), stamp))
             del self._written[-ENDED_AT_ONCE:]
             if writes:
                 with store.unlimited():
                     store.change(writes, ())
         if self._written:
-            self._timers.set("wrong ends", now + MILLISECOND, self._correct)
+            self._timers.set("correct", now + MILLISECOND, self._correct)
         elif not self._needs_confirmation:
             self._clock.corrected_at = self._clock.uptime
 
 
-NOBODY = (0, "", 0, None)
-"""The write of a key that has none."""
+NO_WRITE = (0, "", 0, None)
+"""Placeholder for a key that has no writes."""

@@ -1,20 +1,21 @@
-"""How many datagrams an answer may have: more after one that arrived whole.
+"""Flow control for pull and range sync responses.
 
-So a member that lacks much gets it in few round trips, and a slow one is not sent more than its
-socket holds.
+The window is the maximum number of datagrams in a response. It grows after a response arrives
+without loss, so a member that is far behind catches up in a few round trips, while a slow member is
+not sent more than its socket can buffer.
 """
 
 from __future__ import annotations
 
-WINDOW = 32
-"""The most datagrams in a first answer, and after a loss, to fit the default receive buffer of a
-socket."""
+INITIAL_WINDOW_DATAGRAMS = 32
+"""Window for the first response and after a loss. It fits a socket's default receive buffer."""
 
-WINDOW_MAX = 128
-"""The most datagrams in any other answer: milliseconds of work for its sender. With what the kernel
-adds to each, they take a third of the receive buffer that a node asks for."""
+MAX_WINDOW_DATAGRAMS = 128
+"""Window after a lossless response. It costs the sender milliseconds of work and, including the
+kernel's overhead per datagram, fills a third of the receive buffer that a node requests.
+"""
 
 
-def next_window(*, whole: bool) -> int:
-    """The window after an answer that had more to follow; `whole` when nothing of it was lost."""
-    return WINDOW_MAX if whole else WINDOW
+def next_window(*, lossless: bool) -> int:
+    """Return the window for the next request, given whether the last response was `lossless`."""
+    return MAX_WINDOW_DATAGRAMS if lossless else INITIAL_WINDOW_DATAGRAMS

@@ -1,27 +1,28 @@
-"""Passes counter lanes from one process to the next, so that counters do not grow with restarts.
+"""Hands counter lanes from one process to the next, so that counters do not grow with restarts.
 
 A lane is the exclusive right to write one part in every counter (`coterie.crdt.lanes`). Counters
-are exact as long as no lane has two owners, and each owner has seen all increments in its lane.
-These rules ensure that without a timeout, a failure detector or an operator:
+are exact as long as no lane has two owners, and each owner has seen all increments in its lane. The
+following rules ensure this without a timeout, a failure detector or an operator:
 
-1. **Single writer.** A process increments only in a lane that it owns. It can always create one.
-2. **Handoff.** Only the owner transfers a lane. It writes the replica id of one process into the
-   record of the lane, and stops using the lane.
-3. **Catch-up.** The recipient waits until it has seen everything that the previous owner had seen.
+1. **Single writer.** A process increments only in a lane it owns. It can always create a lane.
+2. **Handoff.** Only the owner transfers a lane. The owner writes the recipient's replica ID into
+   the lane's record, and stops using the lane.
+3. **Catch-up.** The recipient waits until it has seen everything the previous owner had seen.
 4. **Collection.** Only the owner removes a part that was reset completely.
-5. **Fresh keys.** The key of a part that was reset completely is never used again.
+5. **Fresh keys.** The key of a completely reset part is never used again.
 6. **Parking.** An owner that stops without a successor writes a list of *acceptors* into the
    record: the data directories of all recent members. A later process claims the lane by adding its
-   replica id. It owns the lane once every acceptor has saved the claim as the only version of the
-   record. Of two claims, each acceptor saves one first, so one acceptor that was never copied
-   suffices.
+   replica ID, and owns the lane once every acceptor has persisted the claim as the only version of
+   the record. If two claims compete, each acceptor persists one of them first, so a single acceptor
+   that was never cloned is enough to prevent two owners.
 
 The records are multi-value registers in an internal map, and are never deleted. A record with
 concurrent versions has no owner.
 
-The rest is policy, and affects only space. A starting process asks the *keeper* of a lane that
-looks available: the member that inherited it, or the first acceptor of a parked lane. Only the
-keeper claims a parked lane, so claims rarely compete.
+Everything else is policy, and affects only space. A starting process requests a lane from the
+*keeper* of a lane that appears to be available. The keeper is the member that inherited the lane,
+or the first acceptor of a parked lane. Only the keeper claims a parked lane, so claims rarely
+compete.
 """
 
 from __future__ import annotations
@@ -49,29 +50,28 @@ REQUEST_RPC, CONFIRM_RPC = 4, 5
 YES = b"\x01"
 
 LANE_TIMEOUT = SECOND // 2
-"""The maximum time by which the wait for a lane delays readiness, or the start of a program."""
+"""Maximum time by which waiting for a lane delays readiness or application startup."""
 
-REQUEST_TIMEOUT = 5 * SECOND
-"""How long a keeper has to catch up, to claim a lane and to pass it on."""
+REQUEST_TIMEOUT_NS = 5 * SECOND
+"""How long a keeper has to catch up, claim a lane and hand it off."""
 
-RETRY_INTERVAL = 10 * MILLISECOND
-"""The first pause before an acceptor is asked again. It doubles up to
-`Timing.reconnect_interval`."""
+RETRY_INTERVAL_NS = 10 * MILLISECOND
+"""Initial backoff between requests to an acceptor. It doubles up to `Timing.reconnect_interval`."""
 
-MAX_COLLECTED = 500
-"""The maximum number of tombstones that are removed in one step."""
+MAX_TOMBSTONES_PER_SLICE = 500
+"""Maximum number of tombstones to remove in one slice."""
 
 
-class Record(NamedTuple):
+class LaneRecord(NamedTuple):
     """The replicated record of a lane."""
 
     owner: str
-    """The replica to which the lane was handed, or that claims it. Empty while it is parked."""
+    """The replica that received or is claiming the lane. Empty while the lane is parked."""
     acceptors: tuple[str, ...]
     """The directories that must confirm a claim, beginning with the keeper. Empty after a
     handoff."""
     is_spare: bool
-    """Whether the owner inherited the lane without asking for it, and so may give it away."""
+    """Whether the owner inherited the lane without requesting it, and so may give it away."""
 
 
 @dataclass(slots=True)
@@ -83,7 +83,12 @@ class PendingClaim:
 
 
 class Lanes:
-    """Acquires, lends and passes on the counter lanes of one process."""
+    """Acquires and hands off the counter lanes of this process.
+
+    Args:
+        flush: Pushes local writes immediately.
+        when_saved: Calls its argument once all changes so far are on disk.
+    """
 
     def __init__(
         self,
@@ -95,9 +100,6 @@ class Lanes:
         flush: Callable[[int], None],
         when_saved: Callable[[Callable[[int], None], int], None],
     ) -> None:
-        """`flush` pushes local writes immediately. `when_saved` calls its argument when all changes
-        so far are on the disk.
-        """
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Lanes)
@@ -113,38 +115,38 @@ class Lanes:
         self._writer = store.lanes = LaneWriter(store.replica)
         self._created, self._creations = store.replica, 0
         """The lane that this process created. It has no record."""
-        self._records: dict[str, Record] = {}
+        self._records: dict[str, LaneRecord] = {}
         """The records that have only one version."""
         self._owned: dict[str, None] = {}
         """The recorded lanes that this process owns."""
         self._unchecked: dict[str, None] = {}
-        """The lanes whose records have changed, or name this process while it catches up."""
+        """Lanes whose records have changed, or name this process while it is still catching up."""
         self._claims: dict[str, PendingClaim] = {}
         self._requests: deque[tuple[Claim, int, Answer]] = deque()
-        """The members that wait for a lane from this one, each with its deadline."""
+        """Pending lane requests from other members, each with its deadline."""
         self._is_caught_up = False
-        """Whether this process has the data of the cluster. Only then does it claim lanes."""
+        """Whether this process has the cluster's data, which it needs before claiming lanes."""
         self._wants_lane = True
         self._asked: set[str] = set()
-        self._is_asking = False
+        self._is_requesting = False
         self.is_acquiring = False
-        """Whether readiness waits for a lane."""
+        """Whether readiness is waiting for a lane."""
 
     @property
     def are_in_use(self) -> bool:
-        """Whether any lane was ever passed on in this cluster."""
+        """Whether any lane was ever handed off in this cluster."""
         return bool(self._records)
 
     @property
     def has_any(self) -> bool:
-        """Whether this process has a lane that is worth passing on."""
+        """Whether this process has a lane worth handing off."""
         return bool(self._owned) or self._writer.used == self._created
 
     @property
     def is_busy(self) -> bool:
-        """Whether a lane is on its way to this process."""
+        """Whether a lane is being transferred to this process."""
         is_granted = "granted" in self._timers and self._writer.lane == self._created
-        return bool(self._is_asking or is_granted or self._claims or self._unchecked)
+        return bool(self._is_requesting or is_granted or self._claims or self._unchecked)
 
     # Ownership.
 
@@ -196,11 +198,11 @@ class Lanes:
         if self._writer.lane == lane:
             self._writer.lane = self._created
 
-    def _write(self, lane: str, record: Record) -> None:
+    def _write(self, lane: str, record: LaneRecord) -> None:
         self._map.keep(lane, [record.owner, [*record.acceptors], record.is_spare])
         self._records[lane] = record
 
-    def _hand_off(self, lane: str, record: Record) -> None:
+    def _hand_off(self, lane: str, record: LaneRecord) -> None:
         """Write the record that transfers or parks a lane, and stop using the lane."""
         if lane == self._created:
             self._creations += 1
@@ -212,11 +214,12 @@ class Lanes:
         """Act on changed records, serve requests, and collect tombstones."""
         self._check_ownership()
         if not self._maps.is_open:
-            if self._store.in_batch:  # a program waits inside a batch
-                self._timers.set("retry", now + RETRY_INTERVAL, self.settle)
+            # The application is suspended inside a batch, so retry later.
+            if self._store.in_batch:
+                self._timers.set("retry", now + RETRY_INTERVAL_NS, self.settle)
             return
         self._serve(now)
-        self._seek(now)
+        self._request_lane(now)
         self._collect(now)
 
     def _collect(self, now: int) -> None:
@@ -224,7 +227,7 @@ class Lanes:
         tombstones = self._writer.tombstones
         for lane in (self._created, *self._owned) if tombstones else ():
             if lane in tombstones:
-                keys = [*islice(tombstones[lane], MAX_COLLECTED)]
+                keys = [*islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE)]
                 self._store.remove_tombstones(keys)
                 for key in keys:
                     del tombstones[lane][key]
@@ -253,7 +256,7 @@ class Lanes:
         self._timers.stop("acquired")
 
     def stop_acquiring(self, now: int) -> None:
-        """Ask for no more lanes, because this member is leaving."""
+        """Stop requesting lanes, because this member is leaving."""
         self._wants_lane = False
         self._stop_waiting(now)
 
@@ -262,8 +265,8 @@ class Lanes:
         if self._wants_lane and self._records:
             self._work.add("lanes")
 
-    def _seek(self, now: int) -> None:
-        """Ask the next keeper for a lane, if this process needs one."""
+    def _request_lane(self, now: int) -> None:
+        """Request a lane from the next keeper, if this process needs a lane."""
         needs_lane = self._wants_lane and self._writer.lane == self._created
         if not self._is_caught_up or (needs_lane and self.is_busy):
             return
@@ -274,15 +277,16 @@ class Lanes:
             self._claim_one(now)
         else:
             self._asked.add(replica_name(keeper.more))
-            self._is_asking = True
+            self._is_requesting = True
             self._calls.call(
-                keeper, REQUEST_RPC, b"", now + REQUEST_TIMEOUT, now, self._on_response
+                keeper, REQUEST_RPC, b"", now + REQUEST_TIMEOUT_NS, now, self._on_response
             )
 
     def _on_response(self, body: bytes | None, now: int) -> None:
-        self._is_asking = False
-        if body == YES:  # the record was pushed before the response, but may have to be pulled
-            self._timers.set("granted", now + REQUEST_TIMEOUT, self.settle)
+        self._is_requesting = False
+        # The record was pushed before the response, but may have been lost and need to be pulled.
+        if body == YES:
+            self._timers.set("granted", now + REQUEST_TIMEOUT_NS, self.settle)
         self._work.add("lanes")
 
     def _next_keeper(self) -> Claim | None:
@@ -291,7 +295,9 @@ class Lanes:
         keepers = [directories[self._records[lane].acceptors[0]] for lane in self._claimable()]
         if me in keepers:
             return me
-        if self.is_acquiring:  # later, a spare is needed more by the next member that starts
+        # Request spare lanes only during startup. Afterwards, the next member to start needs them
+        # more.
+        if self.is_acquiring:
             running = {replica_name(other.more): other for other in self._membership.others()}
             spare = (record.owner for record in self._records.values() if record.is_spare)
             keepers = [running[owner] for owner in spare if owner in running] + keepers
@@ -303,36 +309,39 @@ class Lanes:
         return {directory_id(claim.key): claim for claim in claims if has_disk(claim.more)}
 
     def _claimable(self) -> list[str]:
-        """Return the parked lanes whose acceptors all run, those with the most acceptors first."""
+        """Return the parked lanes whose acceptors are all running, most acceptors first."""
         parked = [lane for lane, record in self._records.items() if not record.owner]
         running = self._directories().keys() if parked else set()
         lanes = [lane for lane in parked if running >= {*self._records[lane].acceptors}]
         return sorted(lanes, key=lambda lane: (-len(self._records[lane].acceptors), lane))
 
-    # Giving lanes to others.
+    # Serving lane requests.
 
-    def _on_request(self, caller: Claim, _: bytes, until: int, answer: Answer, now: int) -> None:
+    def _on_request(
+        self, caller: Claim, _: bytes, deadline: int, respond: Answer, now: int
+    ) -> None:
         if self._maps.leaves:
-            answer(b"", now)
+            respond(b"", now)
         else:
-            self._requests.append((caller, until, answer))
+            self._requests.append((caller, deadline, respond))
             self._work.add("lanes")
 
     def _serve(self, now: int) -> None:
-        """Give a lane to each member that waits for one, claiming parked lanes as needed."""
+        """Give a lane to each waiting member, claiming parked lanes as needed."""
         while self._requests and self._is_caught_up:
-            caller, until, answer = self._requests[0]
+            caller, deadline, respond = self._requests[0]
             lane = self._spare()
-            if now < until and lane is not None:
-                self._hand_off(lane, Record(replica_name(caller.more), (), is_spare=False))
+            if now < deadline and lane is not None:
+                self._hand_off(lane, LaneRecord(replica_name(caller.more), (), is_spare=False))
                 self._flush(now)
-                answer(YES, now)
-            elif now < until and self._claim_for_requests(now):
+                respond(YES, now)
+            elif now < deadline and self._claim_for_requests(now):
                 return
             else:
-                answer(b"", now)
+                respond(b"", now)
                 record = self._records.get(self._writer.lane)
-                if record is not None and record.is_spare:  # so that no other member asks in vain
+                # Stop advertising the lane as spare, so that no further requests are wasted.
+                if record is not None and record.is_spare:
                     self._write(self._writer.lane, record._replace(is_spare=False))
             self._requests.popleft()
 
@@ -346,7 +355,9 @@ class Lanes:
         return current if is_idle and self._records[current].is_spare else None
 
     def _claim_for_requests(self, now: int) -> bool:
-        """Claim a lane for each request and for this process. Return whether any is coming."""
+        """Claim a lane for each request and for this process. Return whether a requester can expect
+        a lane.
+        """
         own = int(self._wants_lane and self._writer.lane == self._created)
         while len(self._claims) < len(self._requests) + own and self._claim_one(now):
             pass
@@ -366,17 +377,17 @@ class Lanes:
         own = [directory_id(me.key)] if has_disk(me.more) else []
         # A lane that goes to a member without a disk is lost when the whole cluster stops.
         if successor is not None and (has_disk(successor.more) or not own):
-            record = Record(replica_name(successor.more), (), is_spare=True)
+            record = LaneRecord(replica_name(successor.more), (), is_spare=True)
         else:
             acceptors = dict.fromkeys([*own, *sorted(self._directories()), *sorted(recent)])
-            record = Record("", tuple(acceptors), is_spare=False)
+            record = LaneRecord("", tuple(acceptors), is_spare=False)
         for lane in lanes if record.owner or record.acceptors else ():
             self._hand_off(lane, record)
 
     # Claims of parked lanes.
 
     def _claim_one(self, now: int) -> bool:
-        """Claim a parked lane that this member keeps. Return False if there is none."""
+        """Claim a parked lane whose keeper is this member. Return False if there is none."""
         own = directory_id(self._membership.me.key)
         lane = next((n for n in self._claimable() if self._records[n].acceptors[0] == own), None)
         if lane is None:
@@ -386,35 +397,35 @@ class Lanes:
         self._claims[lane] = PendingClaim(self._map.versions(lane)[0][0], {*record.acceptors})
         self._flush(now)
         for acceptor in record.acceptors:
-            self._ask_acceptor(lane, acceptor, RETRY_INTERVAL, now)
+            self._ask_acceptor(lane, acceptor, RETRY_INTERVAL_NS, now)
         return True
 
-    def _ask_acceptor(self, lane: str, acceptor: str, pause: int, now: int) -> None:
+    def _ask_acceptor(self, lane: str, acceptor: str, backoff: int, now: int) -> None:
         claim = self._claims.get(lane)
         if claim is None:
             return
         member, body = self._directories().get(acceptor), _encode_claim(lane, claim.dot, acceptor)
-        respond = partial(self._on_confirmation, lane, acceptor, pause)
+        respond = partial(self._on_confirmation, lane, acceptor, backoff)
         if member is None:
             respond(None, now)
         elif member is self._membership.me:
             self._on_confirm(member, body, now, respond, now)
         else:
-            self._calls.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT, now, respond)
+            self._calls.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT_NS, now, respond)
 
     def _on_confirm(
-        self, _caller: Claim, body: bytes, _until: int, answer: Answer, now: int
+        self, _caller: Claim, body: bytes, _deadline: int, respond: Answer, now: int
     ) -> None:
-        """Confirm a claim once it is saved here as the only version of its record."""
+        """Confirm a claim once it is persisted locally as the only version of its record."""
         me, lane = self._membership.me, body.partition(b"\0")[0].decode(errors="replace")
         versions = self._map.versions(lane) if len(body) < 256 and has_disk(me.more) else []
         if [_encode_claim(lane, dot, directory_id(me.key)) for dot, _ in versions] == [body]:
-            self._when_saved(partial(answer, YES), now)
+            self._when_saved(partial(respond, YES), now)
         else:
-            answer(b"", now)
+            respond(b"", now)
 
     def _on_confirmation(
-        self, lane: str, acceptor: str, pause: int, body: bytes | None, now: int
+        self, lane: str, acceptor: str, backoff: int, body: bytes | None, now: int
     ) -> None:
         claim = self._claims.get(lane)
         if claim is not None and body == YES:
@@ -422,9 +433,9 @@ class Lanes:
             self._unchecked[lane] = None
             self._work.add("lanes")
         elif claim is not None:
-            longer = min(2 * pause, self._timing.reconnect_interval)
-            retry = partial(self._ask_acceptor, lane, acceptor, longer)
-            self._timers.set((lane, acceptor), now + pause, retry)
+            next_backoff = min(2 * backoff, self._timing.reconnect_interval)
+            retry = partial(self._ask_acceptor, lane, acceptor, next_backoff)
+            self._timers.set((lane, acceptor), now + backoff, retry)
 
 
 def _encode_claim(lane: str, dot: Dot, acceptor: str) -> bytes:
@@ -432,9 +443,9 @@ def _encode_claim(lane: str, dot: Dot, acceptor: str) -> bytes:
     return lane.encode() + b"\0" + pack([*dot, acceptor])
 
 
-def _parse(value: Value) -> Record | None:
+def _parse(value: Value) -> LaneRecord | None:
     """Return the record that a map value encodes, or None if it is malformed."""
     match value:
         case [str(owner), [*acceptors], bool(is_spare), *_] if owner or acceptors:
-            return Record(owner, tuple(map(str, acceptors)), is_spare)
+            return LaneRecord(owner, tuple(map(str, acceptors)), is_spare)
     return None

@@ -1,8 +1,9 @@
-"""Lets whole names end: at the time that was set, one member drops everything under them.
+"""Implements `Node.expire`: drops everything under a name when its deadline passes.
 
-The times are replicated like any data. The first running member does it, and any other one some
-seconds later if it has not. A drop is an ordinary change, so what no member has seen survives it.
-It waits until the time is certain: see `coterie.gossip.cluster_clock`.
+Deadlines are replicated like any other data. The live member with the lowest name performs the
+drop, and the other members step in a few seconds later if it has not. A drop is an ordinary update,
+so concurrent writes survive it. No member drops a name until the time is confirmed; see
+`coterie.gossip.cluster_clock`.
 """
 
 from __future__ import annotations
@@ -16,27 +17,27 @@ from coterie.crdt.store import INTERNAL
 from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-from .expiry import OVERDUE, OVERDUE_GRACE, Endings
+from .expiry import OVERDUE_GRACE, OVERDUE_THRESHOLD_NS, Endings
 
-TIMES = INTERNAL + "ends"
-"""The name of the map with the times, in milliseconds since 1970."""
+DEADLINES_MAP = INTERNAL + "ends"
+"""Name of the internal map of deadlines, which are in milliseconds since the Unix epoch."""
 
-GRACE = 5 * SECOND
-"""How long the others leave it to the first member."""
+TAKEOVER_DELAY_NS = 5 * SECOND
+"""How long the other members wait for the member with the lowest name to act."""
 
-PAUSE = 10 * MILLISECOND
-"""Time for others between two steps in which keys are sorted."""
+RETRY_INTERVAL_NS = 10 * MILLISECOND
+"""Delay before checking again while keys are being sorted or a batch is open."""
 
-LOOK = 10 * SECOND
-"""The longest wait for the next end: the wall clock may be set meanwhile."""
+MAX_CHECK_INTERVAL_NS = 10 * SECOND
+"""Maximum interval between checks, because the wall clock may be set at any time."""
 
 
 class NameEndings:
-    """Drops the names whose time has come."""
+    """Drops names whose deadlines have passed."""
 
-    def __init__(self, shared: Shared, store: Store, endings: Endings) -> None:
-        self._endings = endings
-        endings.on_clock_change = self.look
+    def __init__(self, shared: Shared, store: Store, expiry: Endings) -> None:
+        self._expiry = expiry
+        expiry.on_clock_change = self.look
         self._not_before: dict[Dot, int] = {}
         """For each expiry, the earliest time at which this member acts on it."""
         self._membership = shared.membership
@@ -44,71 +45,82 @@ class NameEndings:
         self._store = store
 
     def set(self, name: str, after: int | None) -> None:
-        """Let a name end after so many nanoseconds, or not at all. `KeyError` when there is nothing
-        under it.
+        """Schedule `name` to expire in `after` nanoseconds, or cancel its expiry if `after` is
+        None.
+
+        Raises:
+            KeyError: Nothing is stored under `name`.
         """
-        times = self._store.open(TIMES, LWWMap)
-        there = next(self._store.types(name), ("",))[0] == name
-        if not there and (after is not None or name not in times):
+        deadlines = self._store.open(DEADLINES_MAP, LWWMap)
+        exists = next(self._store.types(name), ("",))[0] == name
+        if not exists and (after is not None or name not in deadlines):
             raise KeyError(name)
         if after is not None:
-            times[name] = (self._store.clock.present() + after) // MILLISECOND
-        elif name in times:
-            del times[name]
+            deadlines[name] = (self._store.clock.present() + after) // MILLISECOND
+        elif name in deadlines:
+            del deadlines[name]
 
     def forget(self, name: str) -> None:
-        """A name was dropped: what is written under it from now on does not end."""
-        times = self._store.open(TIMES, LWWMap)
-        if name in times:
-            del times[name]
+        """Cancel the deadline of a dropped name, so that later writes to the name do not expire."""
+        deadlines = self._store.open(DEADLINES_MAP, LWWMap)
+        if name in deadlines:
+            del deadlines[name]
 
     def look(self, now: int) -> None:
-        """Drop what has ended, and set the timer for the next end."""
+        """Drop the expired names, and set the timer for the next deadline."""
         store, me = self._store, self._membership.me.name
-        if store.order.advance():  # to find the names, all keys have to be sorted
-            self._timers.set("name ending", now + PAUSE, self.look)
+        # Looking up names requires all keys to be sorted.
+        if store.order.advance():
+            self._timers.set("check", now + RETRY_INTERVAL_NS, self.look)
             return
-        times = store.open(TIMES, LWWMap)
-        if store.frozen or not len(times):
+        deadlines = store.open(DEADLINES_MAP, LWWMap)
+        if store.frozen or not len(deadlines):
             self._not_before = {}
             return
         if store.in_batch:
-            self._timers.set("name ending", now + PAUSE, self.look)
+            self._timers.set("check", now + RETRY_INTERVAL_NS, self.look)
             return
         self.correct_writes()
-        first = all(me < other.name for other in self._membership.others())
-        grace = 0 if first else GRACE
-        present, wait = store.clock.present(), LOOK
+        is_first = all(me < other.name for other in self._membership.others())
+        grace = 0 if is_first else TAKEOVER_DELAY_NS
+        cluster_time, wait = store.clock.present(), MAX_CHECK_INTERVAL_NS
         known, self._not_before = self._not_before, {}
-        for name, end in times.value.items():
-            at = int(str(end)) * MILLISECOND if str(end).isdecimal() else 0
-            write = times._entry(encode_key(name))[0][1:3]
+        for name, deadline_ms in deadlines.value.items():
+            deadline = int(str(deadline_ms)) * MILLISECOND if str(deadline_ms).isdecimal() else 0
+            write = deadlines._entry(encode_key(name))[0][1:3]
             # An expiry that arrives overdue may come from a writer whose clock is behind.
-            is_overdue = at < present - OVERDUE and write[0] != store.replica
+            is_overdue = (
+                deadline < cluster_time - OVERDUE_THRESHOLD_NS and write[0] != store.replica
+            )
             not_before = self._not_before[write] = known.get(
                 write, now + OVERDUE_GRACE * is_overdue
             )
-            left = max(at + grace - present, not_before - now)
-            if left > 0 or not self._endings.is_over(at + grace, write):
-                wait = min(wait, left if left > 0 else SECOND)
+            remaining = max(deadline + grace - cluster_time, not_before - now)
+            if remaining > 0 or not self._expiry.has_expired(deadline + grace, write):
+                wait = min(wait, remaining if remaining > 0 else SECOND)
                 continue
             with store.unlimited():
                 with suppress(KeyError, CrdtError):
                     store.drop(str(name))
-                del times[name]
-        self._timers.set("name ending", now + wait, self.look)
+                del deadlines[name]
+        self._timers.set("check", now + wait, self.look)
 
     def correct_writes(self) -> None:
         """Correct the expiry times that this process set before a clock step."""
         store = self._store
-        if store.in_batch or not self._not_before:  # `set` is always followed by `look`
+        # `_not_before` lists every deadline, because `set` is always followed by `look`.
+        if store.in_batch or not self._not_before:
             return
-        times = store.open(TIMES, LWWMap)
-        for name, end in times.value.items():
-            stamp, replica, number, _ = times._entry(encode_key(name))[0]
-            ahead = self._endings.correction((replica, number))
-            if ahead and isinstance(end, int):
+        deadlines = store.open(DEADLINES_MAP, LWWMap)
+        for name, deadline_ms in deadlines.value.items():
+            stamp, replica, number, _ = deadlines._entry(encode_key(name))[0]
+            offset = self._expiry.correction((replica, number))
+            if offset and isinstance(deadline_ms, int):
                 # The timestamp stays, so that a later change by another member still wins.
-                write = times._prefix + encode_key(name), max(0, end + ahead // MILLISECOND), stamp
+                write = (
+                    deadlines._prefix + encode_key(name),
+                    max(0, deadline_ms + offset // MILLISECOND),
+                    stamp,
+                )
                 with store.unlimited():
                     store.change([write], ())

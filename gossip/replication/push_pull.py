@@ -1,20 +1,26 @@
-"""Replication of the data: new writes are pushed, missed ones are pulled.
+"""Delta replication: members push new writes and pull the writes they missed.
 
-*Push.* A local write goes to all members at once. Where that takes too many datagrams, it goes to a
-few, and a member that receives an event for the first time pushes it in the same way: most have it
-within a few round trips. A push is neither acknowledged nor repeated.
+*Push.* A member sends each local write directly to all members. If the push would take too many
+datagrams, the member sends it to a few random members instead, and each receiver forwards the
+updates it had not seen before. Most members then have the write within a few round trips. Pushes
+are neither acknowledged nor retransmitted.
 
-*Pull.* A hash of the causal context rides on every probe. Where it differs, and still does after a
-moment, a member sends its context, and the answer is exactly what that lacks, in a window of
-datagrams. Each holds whole keys, the context they were read under, and the events it closes, so
-datagrams may be lost, doubled and reordered. A converged cluster spends nothing on data.
+*Pull.* Every probe piggybacks a hash of the sender's causal context. If the hashes differ and a
+push does not close the gap within `Timing.pull_delay`, the member sends its context in a `Pull`.
+The response contains exactly the missing updates, up to a window of datagrams. Each datagram is
+self-contained: it has complete keys, the context under which they were read, and the dots they
+cover. Datagrams may therefore be lost, duplicated or reordered. A converged cluster sends no
+replication traffic at all.
 
-What makes this correct is the join in `crdt.kernel`: see there, and `docs/architecture.md`.
+If the missing updates have already been truncated from the log, the member falls back to range sync
+(`range_sync_client.py`). Correctness rests on the join in `coterie.crdt.kernel`; see also
+`docs/architecture.md`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from enum import IntEnum
 from hashlib import blake2b
 
 from coterie.crdt import CausalContext, CrdtError, Store
@@ -31,50 +37,81 @@ from coterie.gossip.wire.messages import HASH_BYTES, Compare, Delta, Fetch, Pull
 from .absences import Absences
 from .baselines import Baselines
 from .expiry import Endings
-from .flow_control import WINDOW, WINDOW_MAX, next_window
+from .flow_control import INITIAL_WINDOW_DATAGRAMS, MAX_WINDOW_DATAGRAMS, next_window
 from .name_expiry import NameEndings
 from .range_sync_client import Comparisons
 from .range_sync_server import Differences
 from .stability import Stability
 
-SEEN_BYTES = 6
-"""The part of `hash` that stands for the causal context. Among a million hashes a day, two of
-different contexts are equal once in 700,000 years."""
+CONTEXT_HASH_BYTES = 6
+"""Length of the causal context digest at the start of `Replication.hash`. At a million hashes a
+day, two different contexts collide once in 700,000 years.
+"""
 
-NOT_HASHED = bytes(HASH_BYTES - SEEN_BYTES)
-"""The other part, until all leaves are hashed."""
+NOT_HASHED = bytes(HASH_BYTES - CONTEXT_HASH_BYTES)
+"""Placeholder for the leaf digest until all leaves have been hashed."""
 
 REPAIR_AFTER = 10 * SECOND
-"""How long a member has to have other data, though it has seen the same events, before that is
-repaired. Nothing that is under way lasts so long."""
+"""How long two members with equal causal contexts must hold different data before a repair starts.
+This is longer than any transient difference can last.
+"""
 
 DIRECT_DATAGRAMS = 1024
-"""The most datagrams of a push that goes to all members: some 20 ms of work, less than what counts
-as a pause of this process. Each member gets one copy then, where a push that is passed on comes
-three times; and to take in a copy costs twenty times as much as to send it."""
+"""Maximum number of datagrams in a push to all members.
 
-PAUSE_EACH = MILLISECOND // 20
-"""The least time to the next push for each datagram of the last one: a member that writes all the
-time has half of it for other work."""
+Sending this many takes about 20 ms, which is too short to count as a stall of this process. A
+direct push reaches each member once, whereas a forwarded push arrives three times, and merging a
+delta costs twenty times as much as sending it.
+"""
+
+PUSH_DELAY_PER_DATAGRAM_NS = MILLISECOND // 20
+"""Minimum delay before the next push, per datagram of the previous push. This leaves a member that
+writes continuously half of its time for other work.
+"""
 
 PUSH_DATAGRAMS = 16
-"""The most datagrams in one push; the rest is left to be pulled, at the receiver's pace."""
+"""Maximum number of datagrams per recipient in a push. Receivers pull the rest at their own
+pace.
+"""
 
-RECENT = 1024
-"""The last session numbers of a member that count as replays: minutes of the busiest member. An
-older number is answered: otherwise one forged pull with a huge number would silence the real member
-for ever."""
+REPLAY_WINDOW_SESSIONS = 1024
+"""How many of a member's most recent session numbers count as replays: minutes' worth for the
+busiest member. Older numbers are accepted, because otherwise a single forged pull with a huge
+number would lock out the real member forever.
+"""
 
 PRUNED = 1000
-"""The contexts of single keys that are looked at in one step, which takes some milliseconds."""
+"""Maximum number of per-key contexts to prune in one slice, which takes a few milliseconds."""
 
-WAITING = 64
-"""The most messages that wait for a batch which other members have pushed too. Each is a datagram
-at most; the others are pulled."""
+MAX_BUFFERED_FRAGMENTS = 64
+"""Maximum number of fragments to buffer until a batch they depend on arrives from another member.
+Each fragment is at most one datagram long. Fragments that are not buffered are pulled later.
+"""
+
+
+class DeltaEnd(IntEnum):
+    """The values of `Delta.end`, which are part of the wire format.
+
+    A push uses only the first two: `DONE` if it went to all members, and `PARTIAL` if it went to a
+    few, which must forward it.
+    """
+
+    PARTIAL = 0
+    """More datagrams of this response follow."""
+    DONE = 1
+    """The response is complete, and there is nothing more to pull."""
+    MORE_AVAILABLE = 2
+    """The response is complete, but some missing updates did not fit. Pull again."""
+    NEEDS_RANGE_SYNC = 3
+    """The missing updates cannot be served from the log. Start a range sync."""
 
 
 class Replication:
-    """Keeps one member's store in step with the others'."""
+    """Keeps the local store in sync with the stores of the other members.
+
+    Args:
+        expected: Returns the names of all members that may hold this member's writes.
+    """
 
     def __init__(
         self,
@@ -85,97 +122,104 @@ class Replication:
         absences: Absences,
         endings: Endings,
     ) -> None:
-        """`expected` gives the names of all members that may have what this one wrote."""
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Replication)
         self._random = shared.random.stream("replication")
         self._outbox = shared.outbox
         self._store = store
-        self._room = self._outbox.room
+        self._datagram_bytes = self._outbox.room
         self._unpushed: dict[bytes, tuple[Span, ...]] = {}
-        """The keys to push next, with the events that they close."""
+        """The keys for the next push, each with the dots it covers."""
         self._next_push = 0
-        """The earliest time of the next push."""
+        """Earliest time of the next push."""
         self._seen: dict[str, CausalContext] = {}
-        """What each member is known to have seen."""
+        """The latest known causal context of each member."""
         self._waiting: list[tuple[Fragment, bool]] = []
-        """The messages that need a batch which is not here yet, and whether they were pushed."""
+        """Fragments that depend on a missing batch, each with a flag for whether to forward it."""
         self._behind: dict[str, CausalContext | None] = {}
-        """The members that may have what this one lacks, with their contexts where these are known.
-        """
+        """Members that may have updates missing here, each with its causal context if known."""
         self._answered: dict[str, tuple[int, int]] = {}
-        """The boot and the latest session number of each member that pulled."""
+        """The epoch and the latest session number of each requester, for replay protection."""
         self._session = self._random.getrandbits(32)
-        self._pulling: str | None = None
-        self._window = WINDOW
-        self._lacks_old = True
-        """Whether this member still lacks what was written before it started: no push brings it."""
-        self._progress = False
+        self._pull_source: str | None = None
+        self._window = INITIAL_WINDOW_DATAGRAMS
+        self._pull_immediately = True
+        """Whether the missing updates are too old to arrive by push, as they are after startup. If
+        so, the next pull starts without a delay.
+        """
+        self._pull_made_progress = False
         self._to_prune: list[bytes] = []
-        self._hashed: tuple[int, bytes] = (-1, b"")
-        self._differs = -1, 0
-        """The version of the store at which a member had other leaves, and since when."""
-        self._repaired = 0
-        self._troubles = shared.troubles
+        self._cached_hash: tuple[int, bytes] = (-1, b"")
+        self._mismatch = -1, 0
+        """The store version at which a member reported different leaves, and the time of the first
+        such report.
+        """
+        self._reported_repairs = 0
+        self._warnings = shared.troubles
         self._work = shared.work
-        self._context: tuple[int, CausalContext] = (-1, CausalContext())
+        self._cached_context: tuple[int, CausalContext] = (-1, CausalContext())
         self.baselines = Baselines(shared, store)
-        self.stability = Stability(shared, store, reconnect, expected, absences, self._has_cut)
+        self.stability = Stability(
+            shared, store, reconnect, expected, absences, self._on_log_truncated
+        )
         self.name_endings = NameEndings(shared, store, endings)
-        self.comparisons = Comparisons(shared, store, self._next_session, self._compared)
+        self.comparisons = Comparisons(shared, store, self._next_session, self._on_range_sync_done)
         self.differences = Differences(shared, store)
 
-    def _has_cut(self, now: int) -> None:
-        """The log was cut: tidy what grows with the number of boots."""
-        self.baselines.look()
+    def _on_log_truncated(self, now: int) -> None:
+        """Garbage-collect the state that grows with the number of restarts."""
+        self.baselines.maybe_rebase()
         if self._store.lanes is not None and self._store.lanes.tombstones:
             self._work.add("lanes")
         self.name_endings.look(now)
 
-    # The hash that probes carry.
+    # The hash piggybacked on probes.
 
     def hash(self) -> bytes:
-        """The hash of the causal context, `SEEN_BYTES` long, and a shorter one of the leaves: the
-        first is equal on two members exactly when they have seen the same events, and then the
-        second should be too.
+        """Return a digest of the causal context, followed by a shorter digest of the leaves.
+
+        The first `CONTEXT_HASH_BYTES` bytes match on two members exactly when they have seen the
+        same updates. The remaining bytes should then match too; a mismatch indicates corruption.
         """
-        if self._hashed[0] != self._store.version:
-            seen = blake2b(self._store.context.fingerprint(), digest_size=SEEN_BYTES)
-            self._hashed = (self._store.version, seen.digest())
-        return self._hashed[1] + self._store.hashes.tag()
+        if self._cached_hash[0] != self._store.version:
+            seen = blake2b(self._store.context.fingerprint(), digest_size=CONTEXT_HASH_BYTES)
+            self._cached_hash = (self._store.version, seen.digest())
+        return self._cached_hash[1] + self._store.hashes.tag()
 
     # Push.
 
     @property
     def has_to_push(self) -> bool:
-        """Whether local writes wait for the next push."""
+        """Whether any local writes are waiting for the next push."""
         return bool(self._unpushed or self._store.unsent)
 
     def gather(self, now: int) -> None:
-        """Queue local writes for the next push: at once, or with others soon after the last one."""
-        for key, slots in self._store.take_unsent().items():
-            self._queue(key, slots, now)
-            self.stability.look_soon(now)
+        """Queue new local writes, and push them immediately unless the last push was too recent."""
+        for key, covered in self._store.take_unsent().items():
+            self._queue(key, covered, now)
+            self.stability.schedule_truncation(now)
         if now >= self._next_push and self._membership.others():
-            self.push(now)  # in this step, and not in one of its own
+            # Pushing now saves the extra wakeup for the push timer.
+            self.push(now)
 
     def flush(self, now: int) -> None:
         """Push all local writes immediately."""
         self.gather(now)
         self.push(now)
 
-    def _queue(self, key: bytes, slots: tuple[Span, ...], now: int) -> None:
-        self._unpushed[key] = self._unpushed.get(key, ()) + slots
+    def _queue(self, key: bytes, covered: tuple[Span, ...], now: int) -> None:
+        self._unpushed[key] = self._unpushed.get(key, ()) + covered
         if "push" not in self._timers:
-            # While this member is alone it waits, for the first one that answers its join.
+            # Without known members, hold the writes briefly for the first response to the join
+            # request.
             alone = not self._membership.others()
             at = now + self._timing.push_delay if alone else max(now, self._next_push)
             self._timers.set("push", at, self.push)
 
     def push(self, now: int) -> None:
-        """Send the queued keys to all members, or where that takes many datagrams, to a few that
-        are chosen at random and pass them on.
+        """Send the queued keys to all members, or to a few random members that forward them if a
+        direct push would take too many datagrams.
         """
         self._timers.stop("push")
         self._next_push = now + self._timing.push_delay
@@ -183,160 +227,198 @@ class Replication:
         others = self._membership.others()
         if not keys or not others:
             return
-        if any(other.name not in self._seen for other in others):
+        if any(member.name not in self._seen for member in others):
             self._store.batches.doubt()
-        fragments, _ = self._fragments(keys, PUSH_DATAGRAMS)
-        datagrams = sum(1 + len(fragment) // self._room for fragment in fragments)
+        fragments, _ = self._encode_fragments(keys, PUSH_DATAGRAMS)
+        datagrams = sum(1 + len(fragment) // self._datagram_bytes for fragment in fragments)
         fanout = self._timing.gossip_fanout
         to_all = len(others) <= fanout or len(others) * datagrams <= DIRECT_DATAGRAMS
         if not to_all:
             others = self._random.sample(others, fanout)
-        for other in others:
+        end = DeltaEnd.DONE if to_all else DeltaEnd.PARTIAL
+        for member in others:
             for fragment in fragments:
-                self._outbox.send_message(other, Delta(0, int(to_all), fragment))
-        self._next_push = max(self._next_push, now + PAUSE_EACH * datagrams * len(others))
+                self._outbox.send_message(member, Delta(0, end, fragment))
+        self._next_push = max(
+            self._next_push, now + PUSH_DELAY_PER_DATAGRAM_NS * datagrams * len(others)
+        )
 
-    def _fragments(
+    def _encode_fragments(
         self, keys: dict[bytes, tuple[Span, ...]], limit: int
     ) -> tuple[list[bytes], bool]:
-        """The current values of these keys in fragments, about `limit` datagrams in all; and
-        whether all keys are in them.
+        """Encode the current values of `keys` in about `limit` datagrams.
+
+        Returns:
+            The fragments, and whether they include all the keys.
         """
-        context = len(self._store.summary())
-        # Each fragment repeats our context: where that is wide, fragments exceed a datagram.
-        size = self._room if context <= self._room // 2 else 4 * context
+        context_bytes = len(self._store.summary())
+        # Every fragment repeats the causal context. If the context is large, let fragments exceed a
+        # datagram so that it does not dominate the payload.
+        size = (
+            self._datagram_bytes
+            if context_bytes <= self._datagram_bytes // 2
+            else 4 * context_bytes
+        )
         fragments: list[bytes] = []
-        left = len(keys)
-        for part, fragment in self._store.fragments(keys, size):
+        remaining = len(keys)
+        for included, fragment in self._store.fragments(keys, size):
             if limit <= 0:
                 break
             fragments.append(fragment)
-            left -= len(part)
-            limit -= min(WINDOW, 1 + len(fragment) // self._room)
-        return fragments or [self._store.summary()], not left
+            remaining -= len(included)
+            limit -= min(INITIAL_WINDOW_DATAGRAMS, 1 + len(fragment) // self._datagram_bytes)
+        return fragments or [self._store.summary()], not remaining
 
     # Pull.
 
-    def on_hash(self, name: str, epoch: int, data: bytes, mine: bytes, now: int) -> None:
-        """A member has told the hash of its data; `mine` is that of ours."""
+    def on_hash(
+        self, name: str, epoch: int, remote_hash: bytes, local_hash: bytes, now: int
+    ) -> None:
+        """Compare the data hash of member `name` with `local_hash`, and pull or repair as
+        needed.
+        """
         store = self._store
         if store.comparer.progress is not None:
             self.comparisons.resume(name, now)
-        if data != mine and data[:SEEN_BYTES] != mine[:SEEN_BYTES]:
+        if (
+            remote_hash != local_hash
+            and remote_hash[:CONTEXT_HASH_BYTES] != local_hash[:CONTEXT_HASH_BYTES]
+        ):
             self._fall_behind(name, None, now)
             return
-        if self._context[0] != store.version:
-            self._context = store.version, store.context.copy()
-        if self._seen.get(name) is not self._context[1]:
-            self._note(name, epoch, self._context[1], now)
+        if self._cached_context[0] != store.version:
+            self._cached_context = store.version, store.context.copy()
+        if self._seen.get(name) is not self._cached_context[1]:
+            self._note(name, epoch, self._cached_context[1], now)
         elif store.log or store.unlogged:
-            self.stability.look_soon(now)
-        if data == mine or NOT_HASHED in (data[SEEN_BYTES:], mine[SEEN_BYTES:]):
+            self.stability.schedule_truncation(now)
+        if remote_hash == local_hash or NOT_HASHED in (
+            remote_hash[CONTEXT_HASH_BYTES:],
+            local_hash[CONTEXT_HASH_BYTES:],
+        ):
             return
-        version, since = self._differs
+        version, since = self._mismatch
         if version != self._store.version:
-            self._differs = self._store.version, now
-        elif now - since >= REPAIR_AFTER and (other := self._membership.get(name)) is not None:
-            self.comparisons.repair(other, now)
+            self._mismatch = self._store.version, now
+        elif now - since >= REPAIR_AFTER and (member := self._membership.get(name)) is not None:
+            self.comparisons.repair(member, now)
 
     def _fall_behind(self, name: str, context: CausalContext | None, now: int) -> None:
-        """A member may have what this one lacks: compare again after `pull_delay`."""
+        """Schedule a pull, because member `name` may have updates that are missing here."""
         self._behind[name] = context
-        if self._pulling is None and "pull" not in self._timers:
-            delay = 0 if self._lacks_old else self._timing.pull_delay
+        if self._pull_source is None and "pull" not in self._timers:
+            delay = 0 if self._pull_immediately else self._timing.pull_delay
             self._timers.set("pull", now + delay, self._catch_up)
 
     def _catch_up(self, now: int) -> None:
-        """Pull from a member that had more, unless that was pushed in the meantime."""
-        behind, self._behind = self._behind, {}
-        for name, context in behind.items():
+        """Pull from the first member that is still ahead, now that pushes have had time to
+        arrive.
+        """
+        candidates, self._behind = self._behind, {}
+        for name, context in candidates.items():
             if context is None or not self._store.context.covers(context):
-                other = self._membership.get(name)
-                if other is None or not other.state.running:
+                member = self._membership.get(name)
+                if member is None or not member.state.running:
                     continue
-                if self._outbox.chunks.is_arriving(name):  # a large value, which may be all
-                    self._behind = behind
+                # The chunked message in flight may contain everything that is missing.
+                if self._outbox.chunks.is_arriving(name):
+                    self._behind = candidates
                     self._timers.set("pull", now + self._timing.pull_timeout, self._catch_up)
                 else:
-                    self._window = WINDOW
-                    self._pull(other, now)
+                    self._window = INITIAL_WINDOW_DATAGRAMS
+                    self._pull(member, now)
                 return
 
-    def _pull(self, other: Claim, now: int) -> None:
-        self._pulling = other.name
-        self._progress = self._lacks_old = False
+    def _pull(self, member: Claim, now: int) -> None:
+        self._pull_source = member.name
+        self._pull_made_progress = self._pull_immediately = False
         pull = Pull(self._next_session(), self._window, self._store.summary())
-        self._outbox.send_message(other, pull)
-        self._timers.set("pull", now + self._timing.pull_timeout, self._pull_expired)
+        self._outbox.send_message(member, pull)
+        self._timers.set("pull", now + self._timing.pull_timeout, self._on_pull_timeout)
 
     def _next_session(self) -> int:
         self._session += 1
         return self._session
 
-    def _compared(self, name: str, context: CausalContext | None, now: int) -> None:
-        """All keys were compared with those of a member, which had then seen `context`, if it told:
-        the rest can be pulled.
+    def _on_range_sync_done(self, name: str, context: CausalContext | None, now: int) -> None:
+        """Finish a range sync with member `name`, and pull any updates made in the meantime.
+        `context` is the last causal context received from the member, if any.
         """
-        other = self._membership.get(name)
-        if self._store.comparer.repaired > self._repaired and other is not None:
-            self._troubles.tell("repaired", now, other.address, other.name)
-        self._repaired = self._store.comparer.repaired
+        member = self._membership.get(name)
+        if self._store.comparer.repaired > self._reported_repairs and member is not None:
+            self._warnings.tell("repaired", now, member.address, member.name)
+        self._reported_repairs = self._store.comparer.repaired
         self._to_prune = list(self._store.extra)
         self._prune(now)
         if context is None or not self._store.context.covers(context):
-            self._lacks_old = True
+            self._pull_immediately = True
             self._fall_behind(name, context, now)
 
-    def _pull_expired(self, now: int) -> None:
-        """No further datagram of the answer came in time: pull again if there were some, else leave
-        it to the next probe. A large value takes longer than that, and is waited for.
+    def _on_pull_timeout(self, now: int) -> None:
+        """Handle a timeout while waiting for the next datagram of a pull response.
+
+        Pull again if part of the response arrived; otherwise leave the retry to the next probe. The
+        timeout is extended while a chunked message is arriving.
         """
-        name = self._pulling
+        name = self._pull_source
         if name is not None and self._outbox.chunks.is_arriving(name):
-            self._timers.set("pull", now + self._timing.pull_timeout, self._pull_expired)
+            self._timers.set("pull", now + self._timing.pull_timeout, self._on_pull_timeout)
             return
-        self._pulling = None
-        other = self._membership.get(name) if name is not None else None
-        if self._progress and other is not None and other.state.running:
-            self._window = next_window(whole=False)
-            self._pull(other, now)
+        self._pull_source = None
+        member = self._membership.get(name) if name is not None else None
+        if self._pull_made_progress and member is not None and member.state.running:
+            self._window = next_window(lossless=False)
+            self._pull(member, now)
         elif self._behind:
             self._catch_up(now)
 
     def on_pull(self, pull: Pull, sender: Claim, now: int) -> bool:
-        """Send a member what it lacks; if it has what this one lacks, pull in turn. False for a
-        replay.
+        """Send `sender` the updates it is missing, and schedule a pull if `sender` is ahead.
 
-        Each session is answered once, and none that is older than another by less than `RECENT`: a
-        small pull brings a large answer, and a recorded one could be sent again.
+        A small request triggers a large response, so a replayed request could be used for
+        amplification. Each session is therefore served only once, and the last
+        `REPLAY_WINDOW_SESSIONS` session numbers are rejected.
+
+        Returns:
+            False if the request is a replay.
         """
+        # A pull without a session is meant to get a single datagram, so it needs no replay check.
         if pull.session and self._is_replay(sender, pull.session):
-            return False  # without a session it gets one datagram only
-        theirs = self.learn(sender.name, sender.epoch, pull.context, now)
-        behind = self._store.is_behind(theirs)
-        missing = Missing({}, more=False) if behind else self._store.missing(theirs)
-        fragments, all_sent = self._fragments(missing.keys, max(1, min(WINDOW_MAX, pull.window)))
+            return False
+        remote_context = self.learn(sender.name, sender.epoch, pull.context, now)
+        needs_range_sync = self._store.is_behind(remote_context)
+        missing = (
+            Missing({}, more=False) if needs_range_sync else self._store.missing(remote_context)
+        )
+        fragments, all_sent = self._encode_fragments(
+            missing.keys, max(1, min(MAX_WINDOW_DATAGRAMS, pull.window))
+        )
         is_split = missing.more or not all_sent or len(fragments) > 1
-        if is_split and not theirs.covers(needed(self._store.batches.unclear())):
-            # The receiver would reject each fragment for lack of the batches in the others.
-            fragments, behind = self._fragments({}, 1)[0], True
-        if not pull.session and len(fragments[0]) > self._room:
+        if is_split and not remote_context.covers(needed(self._store.batches.unclear())):
+            # The receiver would reject every fragment, because each depends on batches in the rest.
+            fragments, needs_range_sync = self._encode_fragments({}, 1)[0], True
+        if not pull.session and len(fragments[0]) > self._datagram_bytes:
             fragments, all_sent = [self._store.summary()], False
-        rest = 3 if behind else 2 if missing.more or not all_sent else 1
+        if needs_range_sync:
+            end = DeltaEnd.NEEDS_RANGE_SYNC
+        elif missing.more or not all_sent:
+            end = DeltaEnd.MORE_AVAILABLE
+        else:
+            end = DeltaEnd.DONE
         for fragment in fragments[:-1]:
-            self._outbox.send_message(sender, Delta(pull.session, 0, fragment))
-        self._outbox.send_message(sender, Delta(pull.session, rest, fragments[-1]))
+            self._outbox.send_message(sender, Delta(pull.session, DeltaEnd.PARTIAL, fragment))
+        self._outbox.send_message(sender, Delta(pull.session, end, fragments[-1]))
         return True
 
     def _is_replay(self, sender: Claim, session: int) -> bool:
-        boot, latest = self._answered.get(sender.name, (sender.epoch, 0))
-        if boot == sender.epoch and latest - RECENT < session <= latest:
+        epoch, latest = self._answered.get(sender.name, (sender.epoch, 0))
+        if epoch == sender.epoch and latest - REPLAY_WINDOW_SESSIONS < session <= latest:
             return True
         self._answered[sender.name] = (sender.epoch, session)
         return False
 
     def on_compare(self, request: Compare | Fetch, sender: Claim, now: int) -> bool:
-        """Tell a member how our keys differ from its own. False for a replay."""
+        """Pass a range sync request to the server. Return False if the request is a replay."""
         if self._is_replay(sender, request.session):
             return False
         if isinstance(request, Compare):
@@ -346,58 +428,63 @@ class Replication:
         return True
 
     def on_delta(self, delta: Delta, sender: str, epoch: int, now: int) -> None:
-        """Join what a member sent; push on what is news, if it was pushed to a few.
+        """Merge a delta, and forward its new updates if it was pushed to only a few members.
 
-        News that was pulled is pushed on only with a key that is queued anyway: the fragment will
-        contain these events too, and has to close them.
+        Other new updates are forwarded only if their key is already queued. The fragment for such a
+        key will include these updates, so it must also cover their dots.
         """
         fragment = self._decode(delta.fragment)
-        left = [(fragment, delta.session == 0 and not delta.end)]
-        while left:
-            each, pushed = left.pop()
-            if self._store.lacks_batches(each):
-                if each is not fragment or len(delta.fragment) <= self._room:
-                    self._waiting = [*self._waiting[1 - WAITING :], (each, pushed)]
-            elif self._join(each, now, pushed=pushed):
-                left, self._waiting = left + self._waiting, []
+        pending = [(fragment, delta.session == 0 and delta.end == DeltaEnd.PARTIAL)]
+        while pending:
+            current, forward = pending.pop()
+            if self._store.lacks_batches(current):
+                if current is not fragment or len(delta.fragment) <= self._datagram_bytes:
+                    self._waiting = [
+                        *self._waiting[1 - MAX_BUFFERED_FRAGMENTS :],
+                        (current, forward),
+                    ]
+            elif self._merge(current, now, forward=forward):
+                pending, self._waiting = pending + self._waiting, []
         self._note(sender, epoch, fragment.known, now)
-        if delta.session == self._session and self._pulling == sender:
-            self._advance(delta.end, now)
+        if delta.session == self._session and self._pull_source == sender:
+            self._advance_pull(delta.end, now)
 
-    def _join(self, fragment: Fragment, now: int, *, pushed: bool) -> bool:
-        """Join a message; whether it had news."""
+    def _merge(self, fragment: Fragment, now: int, *, forward: bool) -> bool:
+        """Merge `fragment` into the store, and return whether it contained new updates."""
         seen = self._store.context.copy()
         self._store.join(fragment)
         for key, events in fragment.events():
-            if pushed or key in self._unpushed:
-                news = tuple(CausalContext(events).beyond(seen))
-                if news:
-                    self._queue(key, news, now)
+            if forward or key in self._unpushed:
+                new_dots = tuple(CausalContext(events).beyond(seen))
+                if new_dots:
+                    self._queue(key, new_dots, now)
         return not seen.covers(self._store.context)
 
-    def _advance(self, end: int, now: int) -> None:
-        """A datagram of the answer to our pull was joined."""
-        self._progress = True
-        if end == 0:
-            self._timers.set("pull", now + self._timing.pull_timeout, self._pull_expired)
+    def _advance_pull(self, end: int, now: int) -> None:
+        """Continue the current pull after merging a datagram of its response."""
+        self._pull_made_progress = True
+        if end == DeltaEnd.PARTIAL:
+            self._timers.set("pull", now + self._timing.pull_timeout, self._on_pull_timeout)
             return
-        name, self._pulling = self._pulling, None
+        name, self._pull_source = self._pull_source, None
         self._timers.stop("pull")
-        if end == 1:  # only now is the context complete, so that there is something to prune
+        # Per-key contexts become redundant only once the store's context is complete.
+        if end == DeltaEnd.DONE:
             self._to_prune = list(self._store.extra)
             self._prune(now)
-        other = self._membership.get(name) if name is not None else None
-        if end == 3 and other is not None:
-            self.comparisons.begin(other, now)
-        elif end == 2 and other is not None:
-            self._window = next_window(whole=True)
-            self._pull(other, now)
+        member = self._membership.get(name) if name is not None else None
+        if end == DeltaEnd.NEEDS_RANGE_SYNC and member is not None:
+            self.comparisons.begin(member, now)
+        elif end == DeltaEnd.MORE_AVAILABLE and member is not None:
+            self._window = next_window(lossless=True)
+            self._pull(member, now)
         elif self._behind:
             self._catch_up(now)
 
     def _prune(self, now: int) -> None:
-        """Drop the contexts of single keys that the store does not need any more. After a first
-        pull there is one for each key, so this takes a part of them at a time.
+        """Drop the per-key contexts that the store no longer needs.
+
+        After the first pull every key has such a context, so the work is done in slices.
         """
         self._store.prune(self._to_prune[-PRUNED:])
         del self._to_prune[-PRUNED:]
@@ -409,39 +496,46 @@ class Replication:
             fragment = self._store.read(data)
         except CrdtError:
             raise Dropped("malformed") from None
-        if fragment.complete:  # only a complete state covers keys that it does not name
+        # Merging a full state would remove the keys it omits, so a delta must never claim to be
+        # one.
+        if fragment.complete:
             raise Dropped("malformed")
         return fragment
 
-    # What other members hold.
+    # Replication progress of other members.
 
     def learn(self, name: str, epoch: int, context: bytes, now: int) -> CausalContext:
-        """The causal context that a member sent; what this one lacks of it is pulled soon."""
-        theirs = self._decode(context).known
-        self._note(name, epoch, theirs, now)
-        return theirs
+        """Decode, record and return the causal context sent by member `name`. Schedule a pull if
+        the member is ahead.
+        """
+        remote_context = self._decode(context).known
+        self._note(name, epoch, remote_context, now)
+        return remote_context
 
     def _note(self, name: str, epoch: int, context: CausalContext, now: int) -> None:
-        """Note what a member has seen in this boot; a later boot may not hold it any more."""
+        """Record the causal context of member `name`, if `epoch` is its current epoch. A restarted
+        member may have lost data, so a context is valid for a single epoch only.
+        """
         member = self._membership.get(name)
         if member is None or member.epoch != epoch:
-            return  # what is kept of others is bounded by the table of members
+            # Ignoring unknown senders bounds this state by the size of the member table.
+            return
         known = self._seen.get(name)
         if known is None:
             self._store.batches.doubt()
         if known is None or context.covers(known):
             self._seen[name] = context
-            self.stability.note(name, context, now)
+            self.stability.record_context(name, context, now)
         if not self._store.context.covers(context):
             self._fall_behind(name, context, now)
 
     def seen_by(self, name: str) -> CausalContext | None:
-        """What a member is known to have seen; None when nothing is known."""
+        """Return the latest known causal context of member `name`, or None."""
         return self._seen.get(name)
 
     def held_by(self, context: CausalContext) -> tuple[str, ...]:
-        """The other running members that are known to hold all of `context`."""
-        others = (other.name for other in self._membership.others())
+        """Return the other live members known to have every update in `context`."""
+        others = (member.name for member in self._membership.others())
         return tuple(
             name for name in others if name in self._seen and self._seen[name].covers(context)
         )
@@ -455,17 +549,19 @@ class Replication:
         return is_complete and not self.stability.is_waiting(now)
 
     def solicit(self, now: int) -> None:
-        """Push what is queued, and request an acknowledgement: a pull without a session makes each
-        member that is not known to hold all of our data answer with its context.
+        """Push all queued writes and request acknowledgements.
+
+        Every member not yet known to hold all local data is sent a pull without a session, and
+        responds with its causal context.
         """
         self.flush(now)
         holders = self.held_by(self._store.context)
-        for other in self._membership.others():
-            if other.name not in holders:
-                self._outbox.send_message(other, Pull(0, 1, self._store.summary()))
+        for member in self._membership.others():
+            if member.name not in holders:
+                self._outbox.send_message(member, Pull(0, 1, self._store.summary()))
 
     def forget(self, name: str) -> None:
-        """Drop what is known of a member that is gone or restarted."""
+        """Discard all state about a member that is gone or has restarted."""
         self._seen.pop(name, None)
         self._behind.pop(name, None)
         self._answered.pop(name, None)

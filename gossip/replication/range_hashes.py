@@ -1,6 +1,4 @@
-"""Hashes of consecutive ranges of all keys, made in steps: many keys take longer than a member may
-stand still.
-"""
+"""Hashes consecutive key ranges in slices, so that a large store does not stall the member."""
 
 from __future__ import annotations
 
@@ -10,22 +8,26 @@ from coterie.crdt import Store
 from coterie.crdt.range_sync import Range
 
 STEP_KEYS = 8192
-"""The most keys that are hashed in one step: some milliseconds."""
+"""Maximum number of keys to hash in one slice, which takes a few milliseconds."""
 
 
 class RangeHashes:
-    """Hashes all keys of a store, up to before each of some ends."""
+    """Computes a hash for each range in a partition of the key space.
+
+    Args:
+        ends: The exclusive upper bound of each range. The last bound is empty, which stands for the
+            end of the key space.
+    """
 
     def __init__(self, store: Store, ends: Sequence[bytes]) -> None:
-        """The last end is empty: that of all keys."""
         self._store = store
         self.ends = ends
         self.version = store.version
-        """That of the store before the first hash."""
+        """The store version when hashing started."""
         self.hashes: list[bytes] = []
 
     def advance(self) -> bool:
-        """Hash the next keys; whether there are more."""
+        """Hash the next slice of keys, and return whether any ranges remain."""
         done = len(self.hashes)
         if done == len(self.ends):
             return False
@@ -34,7 +36,7 @@ class RangeHashes:
         return len(self.hashes) < len(self.ends)
 
     def ranges(self) -> Iterator[Range]:
-        """The ranges, in order."""
+        """Yield the ranges in key order."""
         low = b""
         for end in self.ends:
             yield low, end or None

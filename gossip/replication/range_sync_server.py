@@ -1,7 +1,7 @@
-"""Answers members that compare all keys with this one: which ranges differ, and what is in them.
+"""The responding side of range sync: reports which key ranges differ, and sends their contents.
 
-An answer is made in steps, and one member gets one after the other, so that many newcomers together
-do not keep this member from its probes.
+Responses are computed in slices and clients are served in turn, so that many members joining
+together cannot delay this member's probes. `range_sync_client.py` describes the protocol.
 """
 
 from __future__ import annotations
@@ -30,193 +30,207 @@ from coterie.gossip.wire.messages import (
     encode,
 )
 
-from .flow_control import WINDOW_MAX
+from .flow_control import MAX_WINDOW_DATAGRAMS
 from .range_hashes import STEP_KEYS, RangeHashes
 
 ANSWER_KEYS = 2048
-"""The most leaves that are sent in one answer: some milliseconds of encoding."""
+"""Maximum number of leaves in a response. Encoding them takes a few milliseconds."""
 
 BULK_KEYS = 512
-"""The least leaves that a member lacks in a range for which a section is larger than a datagram.
-Each section costs both sides as much as fifty leaves."""
+"""Minimum number of missing leaves for which a range is sent in sections larger than a datagram.
+The overhead of a section equals the cost of fifty leaves, on both sides.
+"""
 
-SECTION_BYTES = 100
-"""Room in a datagram for what a section has beside its fragment: a key, mostly."""
+SECTION_OVERHEAD_BYTES = 100
+"""Space reserved in a datagram for the other fields of a section, mostly a key."""
 
 
-class Hashed(NamedTuple):
-    """A `Compare` whose ranges are being hashed here."""
+class PendingCompare(NamedTuple):
+    """A `Compare` request whose ranges are still being hashed."""
 
     session: int
     ranges: RangeHashes
-    theirs: list[bytes]
+    client_hashes: list[bytes]
     context: bytes
 
 
-class Wanted(NamedTuple):
-    """A range of which a member lacks something."""
+class FetchRange(NamedTuple):
+    """A range in a `Fetch` request."""
 
     low: bytes
     high: bytes
-    """Empty for the end of all keys."""
+    """The exclusive upper bound, or empty for the end of the key space."""
     leaves: dict[bytes, int]
-    """The hashes of what it has, each with its place."""
+    """Maps the hash of each of the client's leaves to its index in the range."""
 
 
-class Fetched(NamedTuple):
-    """A `Fetch` that waits for its answer."""
+class PendingFetch(NamedTuple):
+    """A `Fetch` request that has not been served yet."""
 
     session: int
     window: int
-    ranges: list[Wanted]
+    ranges: list[FetchRange]
 
 
 class Differences:
-    """Tells other members how this one's keys differ from theirs."""
+    """Serves the range sync requests of other members."""
 
     def __init__(self, shared: Shared, store: Store) -> None:
         self._membership = shared.membership
         self._timers = shared.timers.scope(Differences)
         self._outbox = shared.outbox
         self._store = store
-        self._waiting: dict[str, Hashed | Fetched] = {}
-        """By member, its latest request, if that is not answered yet."""
+        self._waiting: dict[str, PendingCompare | PendingFetch] = {}
+        """The latest unserved request of each client."""
         self._shipped: dict[str, range] = {}
-        """By member, the numbers of the parcels in the latest answer."""
+        """The IDs of the chunked messages in the latest response to each client."""
 
     def forget(self, name: str) -> None:
-        """A member is gone, or runs anew."""
+        """Discard all state about a client that is gone or has restarted."""
         self._waiting.pop(name, None)
         self._shipped.pop(name, None)
 
     def on_compare(self, compare: Compare, sender: str, now: int) -> None:
-        """Tell a member in which ranges its leaves are the same as ours."""
+        """Queue a request to report which of the client's range hashes match."""
         ends, hashes = unpack_bounds(compare.ends, RANGES), compare.hashes
         if not ends or ends[-1] or len(hashes) != HASH_BYTES * len(ends):
             raise Dropped("malformed")
-        theirs = [hashes[at : at + HASH_BYTES] for at in range(0, len(hashes), HASH_BYTES)]
+        client_hashes = [hashes[at : at + HASH_BYTES] for at in range(0, len(hashes), HASH_BYTES)]
         ranges, context = RangeHashes(self._store, ends), self._store.outline()
-        self._waiting[sender] = Hashed(compare.session, ranges, theirs, context)
-        self._answer(now)
+        self._waiting[sender] = PendingCompare(compare.session, ranges, client_hashes, context)
+        self._serve_next(now)
 
     def on_fetch(self, fetch: Fetch, sender: str, now: int) -> None:
-        """Send a member what it lacks in some ranges."""
-        self._waiting[sender] = Fetched(fetch.session, fetch.window, _wanted(fetch))
-        self._answer(now)
+        """Queue a request for the leaves that the client is missing."""
+        self._waiting[sender] = PendingFetch(fetch.session, fetch.window, _parse_ranges(fetch))
+        self._serve_next(now)
 
-    def _answer(self, now: int) -> None:
-        """Do a step for one member, when all leaves are hashed and sorted."""
+    def _serve_next(self, now: int) -> None:
+        """Do a slice of work for the next client, as soon as all leaves are hashed and sorted."""
         if self._waiting and not self._store.hashes.prepare():
             name = next(iter(self._waiting))
-            request, other = self._waiting.pop(name), self._membership.get(name)
-            if other is None:
+            request, client = self._waiting.pop(name), self._membership.get(name)
+            if client is None:
                 pass
-            elif isinstance(request, Fetched):
-                self._replace_answer(other, self._sections(request), now)
+            elif isinstance(request, PendingFetch):
+                self._replace_response(client, self._build_sections(request), now)
             elif request.ranges.advance():
-                self._waiting[name] = request  # behind the others
+                # Move the unfinished request to the back of the queue.
+                self._waiting[name] = request
             else:
-                same = list(map(eq, request.ranges.hashes, request.theirs))
-                answer = Compared(request.session, pack_bits(same), request.context)
-                self._outbox.send_message(other, answer)
+                same = list(map(eq, request.ranges.hashes, request.client_hashes))
+                response = Compared(request.session, pack_bits(same), request.context)
+                self._outbox.send_message(client, response)
         if self._waiting:
-            self._timers.set("answer", now + MILLISECOND, self._answer)
+            self._timers.set("serve", now + MILLISECOND, self._serve_next)
 
-    def _replace_answer(self, other: Claim, sections: list[Section], now: int) -> None:
-        """Send an answer. The member has no use for the last one, which may be large."""
+    def _replace_response(self, client: Claim, sections: list[Section], now: int) -> None:
+        """Send a response, and free the previous response, which is obsolete and may be large."""
         chunks = self._outbox.chunks
-        for number in self._shipped.get(other.name, ()):
+        for number in self._shipped.get(client.name, ()):
             chunks.forget(number)
         before = chunks.number
-        self._send(other, sections)
-        self._shipped[other.name] = range(before + 1, chunks.number + 1)
+        self._send(client, sections)
+        self._shipped[client.name] = range(before + 1, chunks.number + 1)
         chunks.forget_soon(now)
 
-    def _send(self, other: Claim, sections: list[Section]) -> None:
-        """Send an answer, in as few datagrams as possible."""
+    def _send(self, client: Claim, sections: list[Section]) -> None:
+        """Pack `sections` into as few datagrams as possible and send them."""
         frames: list[bytes] = []
-        left = self._outbox.room
+        free_bytes = self._outbox.room
         for section in sections:
             frame = encode(section)
-            if frames and len(frame) > left:
-                self._outbox.send(other, *frames)
-                frames, left = [], self._outbox.room
+            if frames and len(frame) > free_bytes:
+                self._outbox.send(client, *frames)
+                frames, free_bytes = [], self._outbox.room
             frames.append(frame)
-            left -= len(frame)
-        self._outbox.send(other, *frames)
+            free_bytes -= len(frame)
+        self._outbox.send(client, *frames)
 
-    def _sections(self, request: Fetched) -> list[Section]:
-        """What a member lacks in the ranges, as far as it fits into the answer."""
-        store, nothing = self._store, self._store.outline()
-        size = max(self._outbox.room - SECTION_BYTES, 4 * len(nothing))
-        room = min(WINDOW_MAX, request.window) * self._outbox.room
-        looked, sent = 0, 0
+    def _build_sections(self, request: PendingFetch) -> list[Section]:
+        """Build the response to `request`, with as many missing leaves as the limits allow."""
+        store, empty_fragment = self._store, self._store.outline()
+        section_bytes = max(self._outbox.room - SECTION_OVERHEAD_BYTES, 4 * len(empty_fragment))
+        budget_bytes = min(MAX_WINDOW_DATAGRAMS, request.window) * self._outbox.room
+        scanned, sent = 0, 0
         sections: list[Section] = []
-        for place, (low, high, theirs) in enumerate(request.ranges):
-            if looked == STEP_KEYS or sent == ANSWER_KEYS:
+        for index, (low, high, client_hashes) in enumerate(request.ranges):
+            if scanned == STEP_KEYS or sent == ANSWER_KEYS:
                 break
-            same, keys, stop = [False] * len(theirs), list[bytes](), high
-            if not theirs:  # as of a newcomer: it lacks all of them
-                most = min(STEP_KEYS - looked, ANSWER_KEYS - sent)
-                keys = list(islice(store.hashes.range_keys(low, high or None), most + 1))
-                if len(keys) > most:
+            same, keys, stop = [False] * len(client_hashes), list[bytes](), high
+            # A client with no leaves in the range, such as a new member, needs every key.
+            if not client_hashes:
+                limit = min(STEP_KEYS - scanned, ANSWER_KEYS - sent)
+                keys = list(islice(store.hashes.range_keys(low, high or None), limit + 1))
+                if len(keys) > limit:
                     stop = keys.pop()
-                looked, sent = looked + len(keys), sent + len(keys)
-            for key, hashed in store.hashes.leaf_hashes(low, high or None) if theirs else ():
-                if looked == STEP_KEYS or sent == ANSWER_KEYS:
+                scanned, sent = scanned + len(keys), sent + len(keys)
+            for key, digest in store.hashes.leaf_hashes(low, high or None) if client_hashes else ():
+                if scanned == STEP_KEYS or sent == ANSWER_KEYS:
                     stop = key
                     break
-                looked += 1
-                at = theirs.get(leaf_hash(hashed)) if store.hashes.is_told_by_hash(key) else None
-                if at is None:
+                scanned += 1
+                leaf_index = (
+                    client_hashes.get(leaf_hash(digest))
+                    if store.hashes.is_told_by_hash(key)
+                    else None
+                )
+                if leaf_index is None:
                     keys.append(key)
                     sent += 1
                 else:
-                    same[at] = True
-            section = Section(request.session, 0, place, b"", b"", pack_bits(same), nothing)
+                    same[leaf_index] = True
+            section = Section(request.session, 0, index, b"", b"", pack_bits(same), empty_fragment)
             if not keys:
                 sections.append(section._replace(high=b"" if stop == high else stop))
-                room -= SECTION_BYTES + len(nothing)
-            after = [*keys[1:], stop]
-            # Where a member lacks much, a range goes as a whole, in chunks at the member's pace.
-            whole = max(size, room) if len(keys) >= BULK_KEYS else size
-            for part, fragment in store.fragments(dict.fromkeys(keys, ()), whole, compared=True):
-                end, after = after[len(part) - 1], after[len(part) :]
-                shown = b"" if end == high else end
-                sections.append(section._replace(high=shown, fragment=fragment))
+                budget_bytes -= SECTION_OVERHEAD_BYTES + len(empty_fragment)
+            next_keys = [*keys[1:], stop]
+            # If many leaves are missing, send the range as a single chunked message, which the
+            # client downloads at its own pace.
+            fragment_bytes = (
+                max(section_bytes, budget_bytes) if len(keys) >= BULK_KEYS else section_bytes
+            )
+            for included, fragment in store.fragments(
+                dict.fromkeys(keys, ()), fragment_bytes, compared=True
+            ):
+                end, next_keys = next_keys[len(included) - 1], next_keys[len(included) :]
+                wire_high = b"" if end == high else end
+                sections.append(section._replace(high=wire_high, fragment=fragment))
                 section = section._replace(low=end)
-                room -= SECTION_BYTES + len(fragment)
-                if whole > size and room < whole // 2:
-                    room = 0  # the rest would overtake it
-                if room <= 0:
+                budget_bytes -= SECTION_OVERHEAD_BYTES + len(fragment)
+                if fragment_bytes > section_bytes and budget_bytes < fragment_bytes // 2:
+                    # End the response here, because later sections would overtake the chunked
+                    # message.
+                    budget_bytes = 0
+                if budget_bytes <= 0:
                     break
-            if room <= 0 or stop != high:
+            if budget_bytes <= 0 or stop != high:
                 break
         sections[-1] = sections[-1]._replace(end=1)
         return sections
 
 
-def leaf_hash(hashed: int) -> bytes:
-    """The hash of a leaf as it travels."""
-    return hashed.to_bytes(HASH_BITS // 8, "big")[:LEAF_BYTES]
+def leaf_hash(digest: int) -> bytes:
+    """Return the truncated leaf hash that is sent on the wire."""
+    return digest.to_bytes(HASH_BITS // 8, "big")[:LEAF_BYTES]
 
 
 def pack_bits(flags: Sequence[bool]) -> bytes:
-    """A bit for each, from the lowest one of the first byte on."""
+    """Pack `flags` into bytes, starting with the lowest bit of the first byte."""
     number = sum(1 << at for at, flag in enumerate(flags) if flag)
     return number.to_bytes(-(-len(flags) // 8), "little")
 
 
 def unpack_bits(data: bytes, count: int) -> list[bool]:
-    """So many flags of an untrusted message; `Dropped` when it has more or fewer."""
+    """Unpack `count` flags from untrusted `data`. Raise `Dropped` if the length is wrong."""
     if len(data) != -(-count // 8):
         raise Dropped("malformed")
     number = int.from_bytes(data, "little")
     return [bool(number >> at & 1) for at in range(count)]
 
 
-def _wanted(fetch: Fetch) -> list[Wanted]:
-    """The ranges of an untrusted request; `Dropped` when it is malformed."""
+def _parse_ranges(fetch: Fetch) -> list[FetchRange]:
+    """Return the ranges of an untrusted request. Raise `Dropped` if it is malformed."""
     bounds = unpack_bounds(fetch.bounds, 2 * RANGES)
     lows, highs, counts = bounds[::2], bounds[1::2], fetch.counts
     if not 0 < len(lows) == len(highs) == len(counts) or sum(counts) > LEAVES:
@@ -225,11 +239,11 @@ def _wanted(fetch: Fetch) -> list[Wanted]:
         raise Dropped("malformed")
     if len(fetch.leaves) != LEAF_BYTES * sum(counts):
         raise Dropped("malformed")
-    ranges: list[Wanted] = []
+    ranges: list[FetchRange] = []
     hashes = iter(
         [fetch.leaves[at : at + LEAF_BYTES] for at in range(0, len(fetch.leaves), LEAF_BYTES)]
     )
     for low, high, count in zip(lows, highs, counts, strict=True):
-        leaves = {hashed: place for place, hashed in enumerate(islice(hashes, count))}
-        ranges.append(Wanted(low, high, leaves))
+        leaves = {digest: index for index, digest in enumerate(islice(hashes, count))}
+        ranges.append(FetchRange(low, high, leaves))
     return ranges

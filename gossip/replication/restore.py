@@ -1,7 +1,7 @@
-"""Joins a whole state that comes from a backup, and not from a member.
+"""Merges the full state in a backup into the local store.
 
-It is joined like that of a member with which all keys are compared (`comparisons.py`), in steps. No
-other comparison may begin meanwhile, because a store has one at a time.
+The backup is merged range by range, like a member's data in a range sync (`range_sync_client.py`).
+A store supports a single range sync at a time, so the restore blocks all others until it ends.
 """
 
 from __future__ import annotations
@@ -14,33 +14,38 @@ from coterie.crdt.range_sync import Range
 
 from .range_sync_client import Comparisons
 
-BACKUP = ""
-"""Stands for the other member; no member has this name."""
+BACKUP_SOURCE = ""
+"""Stands in for the name of the range sync server. No member has an empty name."""
 
 
 class WholeState:
-    """One join of a whole state."""
+    """A restore in progress."""
 
-    def __init__(self, store: Store, comparisons: Comparisons) -> None:
+    def __init__(self, store: Store, range_sync: Comparisons) -> None:
         self._store = store
-        self._comparisons = comparisons
+        self._range_sync = range_sync
 
     def begin(self) -> bool:
-        """Begin, unless a comparison with a member goes on: then try again later."""
-        return self._comparisons.occupy(BACKUP)
+        """Start the restore. Return False if a range sync is in progress; the caller then
+        retries.
+        """
+        return self._range_sync.occupy(BACKUP_SOURCE)
 
     def join(self, ranges: Iterator[tuple[Range, Fragment]]) -> bool:
-        """Join the next range of keys; False when there are no more."""
+        """Merge the next key range, or return False if `ranges` is exhausted."""
         for span, fragment in ranges:
             if not span[0]:
-                # A backup does not say which of its updates were batches, so any may have been.
-                news = {replica for replica, _, _ in fragment.known.beyond(self._store.context)}
-                ends = [(replica, fragment.known.seen(replica)) for replica in sorted(news)]
+                # A backup does not record which updates were batches, so assume that any may have
+                # been.
+                new_replicas = {
+                    replica for replica, _, _ in fragment.known.beyond(self._store.context)
+                }
+                ends = [(replica, fragment.known.seen(replica)) for replica in sorted(new_replicas)]
                 self._store.batches.learn((replica, end, end) for replica, end in ends if end)
             self._store.comparer.join_range(span, fragment)
             return True
         return False
 
     def end(self, now: int) -> None:
-        """Let other comparisons begin. If this one is not complete, they go on with it."""
-        self._comparisons.release(BACKUP, now)
+        """End the restore. If it is incomplete, a range sync with a member will finish the sync."""
+        self._range_sync.release(BACKUP_SOURCE, now)

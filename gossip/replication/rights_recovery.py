@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from coterie.gossip.clone_detection import Copies
-from coterie.gossip.member import (
-    State,
-)
+from coterie.gossip.member import State
 from coterie.gossip.members.quorum import Quorum
 from coterie.gossip.peer_context import Shared
 from coterie.gossip.persistence import Persistence
-from coterie.gossip.replication.counter_rights import PAUSE, Rights
+from coterie.gossip.replication.counter_rights import SCAN_INTERVAL_NS, Rights
 from coterie.gossip.replication.stability import Stability
 
 
@@ -34,43 +32,45 @@ class RightsRecovery:
         self._rights = rights
         self._stability = stability
         self._quorum = quorum
-        self._copies = copies
+        self._clone_detector = copies
         self._shares_directory = shares_directory
 
     @property
     def is_pending(self) -> bool:
         """Whether some rights of earlier processes have not been taken yet."""
-        return "former rights" in self._timers or self._rights.is_busy
+        return "take rights" in self._timers or self._rights.is_busy
 
     def start(self) -> None:
         """Begin the recovery. Call this when the member becomes ready."""
-        self._timers.set("former rights", 0, self._take_former_rights)
+        self._timers.set("take rights", 0, self._take_previous_rights)
 
-    def _take_former_rights(self, now: int) -> None:
-        """Take the rights that earlier boots had. Those of a boot under another name have to wait
-        until no expected member is missing: the directory may be a copy of that one's.
+    def _take_previous_rights(self, now: int) -> None:
+        """Take the rights of the earlier processes of this data directory.
+
+        If a process ran under a different name, this directory may be a clone of its directory, so
+        its rights are taken only when no expected member is missing.
         """
-        former, own = self._persistence.former_replicas(), list[str]()
-        again = self._copies.in_doubt_until
-        if now >= again:
-            own = [replica for replica, name in former.items() if self._is_ours(name)]
-            again = now + self._timing.probe_interval
+        previous, own = self._persistence.former_replicas(), list[str]()
+        retry_at = self._clone_detector.in_doubt_until
+        if now >= retry_at:
+            own = [replica for replica, name in previous.items() if self._is_ours(name)]
+            retry_at = now + self._timing.probe_interval
         self._rights.adopt(own)
-        if len(own) < len(former):
-            self._timers.set("former rights", again, self._take_former_rights)
-        elif former:
-            self._timers.set("former replicas", now, self._forget_former_replicas)
+        if len(own) < len(previous):
+            self._timers.set("take rights", retry_at, self._take_previous_rights)
+        elif previous:
+            self._timers.set("forget replicas", now, self._forget_previous_replicas)
 
-    def _forget_former_replicas(self, now: int) -> None:
-        """Forget the replicas of earlier boots once no transfer to them can still be in flight."""
+    def _forget_previous_replicas(self, now: int) -> None:
+        """Forget the earlier replicas once no transfer to them can still be in flight."""
         if self._rights.is_busy or not self._stability.has_heard_from_all(now):
-            pause = PAUSE if self._rights.is_busy else self._timing.probe_interval
-            self._timers.set("former replicas", now + pause, self._forget_former_replicas)
+            delay = SCAN_INTERVAL_NS if self._rights.is_busy else self._timing.probe_interval
+            self._timers.set("forget replicas", now + delay, self._forget_previous_replicas)
         else:
             self._persistence.forget_replicas(self._persistence.former_replicas())
 
     def _is_ours(self, name: str) -> bool:
-        """Whether an earlier boot of this directory, under this name, was this member for sure."""
+        """Return whether the earlier process called `name` was certainly this member."""
         if self._shares_directory or name == self._membership.me.name:
             return True
         known, key = self._membership.get(name), self._membership.me.key
@@ -79,5 +79,6 @@ class RightsRecovery:
             and known.key == key
             and (known.state is not State.LEFT or known.accuser)
         ):
-            return False  # it may run; or its rights went to the member that made it leave
+            # The member may still be running, or its rights went to the member that forced it out.
+            return False
         return not self._quorum.view.missing

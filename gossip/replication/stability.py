@@ -1,13 +1,13 @@
-"""Causal stability: which events every member has seen, so that the log can be cut there.
+"""Causal stability: finds the updates that every member has seen, so the log can be truncated.
 
-An event is *stable* when each member that counts has seen it, and this member has all that the
-others wrote before they had seen it. Contexts tell both: a member's context has the events of its
-own from before that moment, so it is enough that ours covers it.
+An update is *stable* when every relevant member has seen it, and this member has received
+everything those members wrote before they saw it. A member's causal context shows both. The context
+includes the member's own earlier writes, so it is enough for the local context to cover it.
 
-The running members count. So do absent members that may return with writes: those that are
-expected, and those whose data directory may hold unsent writes (`absences.py`). When a member is
-away for longer than the horizon (`Timing`), or the log gets too long, it stops counting. If it
-returns after that, it catches up by range sync (`comparisons.py`).
+All live members are relevant. So are absent members that may return with writes: expected members,
+and members whose data directories may hold unsent writes (`absences.py`). An absent member stops
+being relevant when it has been away for longer than `Timing.horizon`, or when the log gets too
+long. If the member returns later, it catches up by range sync (`range_sync_client.py`).
 """
 
 from __future__ import annotations
@@ -22,19 +22,26 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 from .absences import Absences
 
 ENDED_FOR = 600 * SECOND
-"""How long a failed member without a data directory counts although its process seems to have
-exited. A firewall that rejects datagrams looks the same, and the member behind it may still run."""
+"""How long to wait for a failed member without a data directory whose process appears to have
+exited. A firewall that rejects datagrams looks the same, and the member behind it may be alive.
+"""
 
-CUT_EVERY = 100 * MILLISECOND
-"""The least time between two cuts. Events that pile up for longer are spread over more memory,
-which Python does not give back."""
+TRUNCATION_INTERVAL_NS = 100 * MILLISECOND
+"""Minimum interval between truncations. A longer interval would spread the log over more memory,
+which Python does not return to the operating system.
+"""
 
-CUT_EVERY_MEMBER = 10 * MILLISECOND
-"""That much more for each other member, whose context is looked at."""
+TRUNCATION_INTERVAL_PER_MEMBER_NS = 10 * MILLISECOND
+"""Added to the interval for every other member, because each member's context must be examined."""
 
 
 class Stability:
-    """Finds out what is stable, and cuts the log there."""
+    """Computes the stable updates and truncates them from the log.
+
+    Args:
+        expected: Returns the names of all members that may hold this member's writes.
+        on_truncated: Called with the current time after each truncation.
+    """
 
     def __init__(
         self,
@@ -43,11 +50,8 @@ class Stability:
         reconnect: Reconnect,
         expected: Callable[[], Collection[str]],
         absences: Absences,
-        cut: Callable[[int], None],
+        on_truncated: Callable[[int], None],
     ) -> None:
-        """`expected` gives the names of all members that may have what this one wrote; `cut` is
-        called after each cut.
-        """
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Stability)
@@ -55,84 +59,99 @@ class Stability:
         self._expected = expected
         self._absences = absences
         self._reconnect = reconnect
-        self._has_cut = cut
+        self._on_truncated = on_truncated
         self._seen: dict[str, CausalContext] = {}
         """The latest context of each member."""
         self._settling: dict[str, CausalContext] = {}
-        """An earlier one, until ours covers it."""
+        """An earlier context of each member, retained until the local context covers it."""
         self._settled: dict[str, CausalContext] = {}
-        """The latest one that ours covered."""
+        """The latest context of each member that the local context has covered."""
         self._away_since: dict[str, int] = {}
-        """When each member that is away was first missed."""
+        """When each absent member was first found to be absent."""
         self._given_up: dict[str, None] = {}
-        """The failed members that are waited for no longer."""
+        """The failed members that no longer block truncation."""
 
-    def note(self, name: str, context: CausalContext, now: int) -> None:
-        """A member has seen this."""
+    def record_context(self, name: str, context: CausalContext, now: int) -> None:
+        """Record the latest causal context of member `name`."""
         self._seen[name] = context
-        self.look_soon(now)
+        self.schedule_truncation(now)
 
     def start(self, now: int) -> None:
-        """Cut what the last boot left: a program that runs for moments never gets to it before."""
+        """Truncate the log left by the previous run. A short-lived process may exit before any
+        regular truncation.
+        """
         if self._store.log or self._store.unlogged:
-            self._timers.set("cut", now, self._cut)
+            self._timers.set("truncate", now, self._truncate)
 
-    def look_soon(self, now: int) -> None:
-        """Cut the log soon: there is news of what others have seen, or a write."""
-        if (self._store.log or self._store.unlogged) and "cut" not in self._timers:
-            wait = CUT_EVERY + CUT_EVERY_MEMBER * len(self._membership.others())
-            self._timers.set("cut", now + wait, self._cut)
+    def schedule_truncation(self, now: int) -> None:
+        """Schedule a truncation after a write or after progress by another member."""
+        if (self._store.log or self._store.unlogged) and "truncate" not in self._timers:
+            delay = TRUNCATION_INTERVAL_NS + TRUNCATION_INTERVAL_PER_MEMBER_NS * len(
+                self._membership.others()
+            )
+            self._timers.set("truncate", now + delay, self._truncate)
 
     def forget(self, name: str) -> None:
-        """A member has left, or runs anew and may hold nothing."""
+        """Discard the contexts of a member that has left, or has restarted and may have lost
+        data.
+        """
         for known in (self._seen, self._settling, self._settled):
             known.pop(name, None)
 
     def is_waiting(self, now: int) -> bool:
-        """Return whether a member that counts is absent."""
-        there = {claim.name for claim in (self._membership.me, *self._membership.others())}
-        return bool(self._away(there, now) - self._given_up.keys() or self._absences.awaited())
+        """Return whether a relevant member is absent."""
+        present = {claim.name for claim in (self._membership.me, *self._membership.others())}
+        return bool(
+            self._absent_members(present, now) - self._given_up.keys() or self._absences.awaited()
+        )
 
     def has_heard_from_all(self, now: int) -> bool:
-        """Return whether this process has what each member held at some time since they met."""
+        """Return whether this process has caught up with every member at least once."""
         running = self._membership.others()
-        return not self.is_waiting(now) and all(self._settle(c.name) is not None for c in running)
+        return not self.is_waiting(now) and all(
+            self._covered_context(c.name) is not None for c in running
+        )
 
-    def _cut(self, now: int) -> None:
-        stable = self._stable(now)
+    def _truncate(self, now: int) -> None:
+        stable = self._stable_context(now)
         if stable is not None and self._store.cut(stable):
-            self._timers.set("cut", now + MILLISECOND, self._cut)  # others come first
+            # More remains to be truncated, but let other work run first.
+            self._timers.set("truncate", now + MILLISECOND, self._truncate)
         else:
-            self._has_cut(now)
+            self._on_truncated(now)
 
-    def _stable(self, now: int) -> CausalContext | None:
-        """The events that all members that count have seen; None when one has not told yet."""
-        long = sum(map(len, self._store.log.values())) >= self._timing.horizon_events
-        if not long and not self._reconnect.has_met_all:
+    def _stable_context(self, now: int) -> CausalContext | None:
+        """Return the updates that all relevant members have seen, or None if this is not yet
+        known.
+        """
+        is_log_too_long = sum(map(len, self._store.log.values())) >= self._timing.horizon_events
+        if not is_log_too_long and not self._reconnect.has_met_all:
             return None
-        stable, before = self._store.context.copy(), None
+        stable, previous = self._store.context.copy(), None
         running = [claim.name for claim in self._membership.others()]
         for name in running:
             if name in self._given_up:
                 del self._given_up[name]
                 self._store.batches.doubt()
-        away = self._away({*running, self._membership.me.name}, now)
-        if long:
+        away = self._absent_members({*running, self._membership.me.name}, now)
+        if is_log_too_long:
             self._given_up |= dict.fromkeys(sorted(away))
             self._absences.give_up()
         elif self._absences.awaited():
             return None
         for name in (*running, *sorted(away - self._given_up.keys())):
-            seen = self._settle(name)
+            seen = self._covered_context(name)
             if seen is None:
                 return None
-            if seen is not before:  # in a quiet cluster, all have the same
-                stable, before = stable.common(seen), seen
+            # In an idle cluster all members share a context object, so skip the repeated
+            # intersections.
+            if seen is not previous:
+                stable, previous = stable.common(seen), seen
         return stable
 
-    def _away(self, there: Collection[str], now: int) -> set[str]:
-        """The members that may still come back with what they wrote."""
-        expected = {*self._expected()}.difference(there)
+    def _absent_members(self, present: Collection[str], now: int) -> set[str]:
+        """Return the absent members that may still return with writes."""
+        expected = {*self._expected()}.difference(present)
         failed = {claim.name for claim in self._membership.failed()}
         self._away_since = {
             name: self._away_since.get(name, now) for name in sorted(expected | failed)
@@ -145,14 +164,16 @@ class Stability:
                 away.add(name)
         return away
 
-    def _settle(self, name: str) -> CausalContext | None:
-        """The latest context of a member that ours covers. While all write, the very latest one is
-        always a little ahead.
+    def _covered_context(self, name: str) -> CausalContext | None:
+        """Return the latest context of member `name` that the local context covers.
+
+        Under continuous writes, a member's newest context is always slightly ahead. An older
+        context is therefore retained until the local context has caught up with it.
         """
         latest = self._seen.get(name)
-        settling = self._settling.get(name, latest)
-        if settling is not None and latest is not None:
-            if self._store.context.covers(settling):
-                self._settled[name], settling = settling, latest
-            self._settling[name] = settling
+        candidate = self._settling.get(name, latest)
+        if candidate is not None and latest is not None:
+            if self._store.context.covers(candidate):
+                self._settled[name], candidate = candidate, latest
+            self._settling[name] = candidate
         return self._settled.get(name)

@@ -1,8 +1,9 @@
 """Finds the member that inherits the counter lanes and the rights of a leaving member.
 
-The leaving member asks before it passes anything on. A member that is leaving itself refuses, so
-two members never leave everything to each other. A member that accepts does not leave until the
-inheritance has arrived. All of this saves space and keeps rights usable; no count depends on it.
+The leaving member sends an offer before it hands anything off. A member that is itself leaving
+rejects the offer, so two members never bequeath everything to each other. A member that accepts
+does not leave until the inheritance has arrived. Succession only saves space and keeps rights
+usable; counter values are correct without it.
 """
 
 from __future__ import annotations
@@ -20,13 +21,18 @@ RPC_KIND = 3
 ACCEPTED = b"\x01"
 
 CONCURRENT_OFFERS = 3
-"""The number of members that are asked at a time, so that one slow member delays nothing."""
+"""How many members receive an offer at the same time, so that a slow member causes no delay."""
 
-POLL_INTERVAL = 5 * MILLISECOND
+POLL_INTERVAL_NS = 5 * MILLISECOND
 
 
 class Succession:
-    """Chooses a successor for this member, and accepts or refuses the offers of others."""
+    """Chooses a successor for this member, and accepts or rejects offers from other members.
+
+    Args:
+        is_needed: Returns whether this member has anything to hand off.
+        is_inheriting: Returns whether a lane is being transferred to this member.
+    """
 
     def __init__(
         self,
@@ -35,9 +41,6 @@ class Succession:
         is_needed: Callable[[], bool],
         is_inheriting: Callable[[], bool],
     ) -> None:
-        """`is_needed` tells whether this member has anything to pass on, and `is_inheriting`
-        whether a lane is on its way to this member.
-        """
         self._membership = shared.membership
         self._timers = shared.timers.scope(Succession)
         self._timeout = shared.timing.leave_timeout // 6
@@ -48,16 +51,18 @@ class Succession:
         self.is_leaving = False
         self.successor: Claim | None = None
         self._accepted: dict[str, tuple[int, int]] = {}
-        """The members whose offers were accepted, each with its epoch and the end of the wait."""
+        """The members whose offers were accepted, each with its epoch and the handoff deadline."""
         self._asked: dict[str, None] = {}
         self._refused: set[str] = set()
         self._pending: dict[str, int] = {}
-        """The numbers of the offers in flight, by member."""
+        """The RPC number of each offer in flight, by member."""
         self._deadline: int | None = None
-        self._then: Callable[[int], None] | None = None
+        self._on_progress: Callable[[int], None] | None = None
 
     def find(self, now: int, then: Callable[[int], None]) -> bool:
-        """Return True if the search is over. Otherwise continue it, and call `then` later."""
+        """Return True if the search is over. Otherwise continue searching, and call `then` when the
+        caller should check again.
+        """
         if self._deadline is None:
             self._deadline = now + self._timeout
         if now >= self._deadline:
@@ -67,29 +72,29 @@ class Succession:
             self._offer(self._deadline, now)
         if not is_inheriting and (self.successor is not None or not self._pending):
             return True
-        self._then = then
+        self._on_progress = then
         self._timers.set(
-            "poll", now + POLL_INTERVAL if is_inheriting else self._deadline, self._wake
+            "poll", now + POLL_INTERVAL_NS if is_inheriting else self._deadline, self._wake
         )
         return False
 
     def stop(self) -> None:
         """End the search."""
-        self._then, self._deadline = None, 0
+        self._on_progress, self._deadline = None, 0
         self._timers.stop("poll")
         for number in self._pending.values():
             self._calls.cancel(number)
         self._pending = {}
 
     def unresponsive(self) -> list[Claim]:
-        """Return the running members that have not refused. Release 0.3.0 never responds."""
+        """Return the live members that have not rejected an offer. Release 0.3.0 never responds."""
         return [other for other in self._membership.others() if other.name not in self._refused]
 
     def _expects_inheritance(self, now: int) -> bool:
         self._accepted = {
-            name: (epoch, until)
-            for name, (epoch, until) in self._accepted.items()
-            if now < until
+            name: (epoch, deadline)
+            for name, (epoch, deadline) in self._accepted.items()
+            if now < deadline
             and (claim := self._membership.get(name)) is not None
             and claim.state.running
             and claim.epoch == epoch
@@ -97,7 +102,7 @@ class Succession:
         return bool(self._accepted) or self._is_inheriting()
 
     def _offer(self, deadline: int, now: int) -> None:
-        """Ask the next members, preferring those with a data directory."""
+        """Send offers to the next members, preferring members with a data directory."""
         others = [other for other in self._membership.others() if other.name not in self._asked]
         if any(has_disk(other.more) for other in others):
             others = [other for other in others if has_disk(other.more)]
@@ -118,12 +123,12 @@ class Succession:
         self._wake(now)
 
     def _wake(self, now: int) -> None:
-        then, self._then = self._then, None
-        if then is not None:
-            then(now)
+        on_progress, self._on_progress = self._on_progress, None
+        if on_progress is not None:
+            on_progress(now)
 
-    def _on_offer(self, caller: Claim, _: bytes, until: int, answer: Answer, now: int) -> None:
+    def _on_offer(self, caller: Claim, _: bytes, deadline: int, respond: Answer, now: int) -> None:
         self._expects_inheritance(now)
         if not self.is_leaving:
-            self._accepted[caller.name] = caller.epoch, until + self._timeout
-        answer(b"" if self.is_leaving else ACCEPTED, now)
+            self._accepted[caller.name] = caller.epoch, deadline + self._timeout
+        respond(b"" if self.is_leaving else ACCEPTED, now)

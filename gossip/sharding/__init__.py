@@ -1,1 +1,1 @@
-"""Sharded maps: a few members hold each entry, and all read and write it."""
+"""Sharded maps: each entry is stored on a few members, and any member can read or write it."""

@@ -1,15 +1,17 @@
-"""Reads and writes of entries in sharded maps, at whichever members they are.
+"""Coordinates reads and writes of sharded maps, wherever their entries are stored.
 
-*A write* is carried out by the first member in the order of its shard that answers. That one sends
-the entry to all that have a whole copy, and to as many others as it takes, until they confirm. When
-as many members have it as there have to be copies, the write is acknowledged. It keeps the time
-stamp that its caller gave it. So it happens once, although its caller asks another member when one
-is silent; and never after a later write, for then it is `OVERTAKEN`, and whoever still waits for it
-gives it a later stamp.
+*Writes.* A write is executed by the first responsive member in the shard's preference list. This
+member sends the entry to every complete replica, and to as many further members as needed, until
+they confirm. The write is acknowledged once the number of members that have it reaches the
+replication factor. A write keeps the timestamp assigned by its originator, so it takes effect only
+once even if the originator retries at a different member. A write is never applied after a later
+write. It is rejected as `SUPERSEDED` instead, and the originator, if still waiting, retries with a
+later timestamp.
 
-*A read* asks whole copies, the own one first, until one has what this member has written to the
-shard itself. If none has that any more, any whole copy counts. Where no whole copy can be reached,
-an entry that is nowhere found is out of reach, and not absent.
+*Reads.* A read queries the complete replicas, starting with the local replica, until one of them
+has this member's own writes to the shard. If none has these writes any longer, any complete replica
+will do. If no complete replica is reachable, an entry that was not found is reported as unreachable
+rather than absent.
 """
 
 from __future__ import annotations
@@ -31,118 +33,128 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .rebalancing import Shards
 
-PUT, KEEP, READ, LIST = 4, 5, 6, 7
-"""What a call asks for: to carry out a write; to keep an entry; for entries; for all entries of a
-map in some shards."""
+PUT, REPLICATE, READ, LIST = 4, 5, 6, 7
+"""Request types: execute a write, store a replicated entry, read entries, and list all entries of a
+map in given shards.
+"""
 
-STORED, OVERTAKEN, REFUSED = 1, 2, 3
-"""What became of a write."""
+STORED, SUPERSEDED, STORE_FULL = 1, 2, 3
+"""The outcomes of a write."""
 
-NOTHING, FOUND, ABSENT_OR_FOUND, OWN = 0, 1, 2, 3
-"""What an answer to a read is worth: there is nothing, in a copy that is not whole; something is,
-in such a one; a whole copy; and one that has what the reader wrote."""
+INCOMPLETE_ABSENT, INCOMPLETE_FOUND, ABSENT_OR_FOUND, OWN = 0, 1, 2, 3
+"""How authoritative a read response is, in increasing order.
 
-SILENT = 120 * MILLISECOND
-"""So long an answer is waited for before the next member is asked as well."""
+The first two come from an incomplete replica, without and with a value. The third comes from a
+complete replica, and the last from a complete replica that also has the reader's own writes.
+"""
 
-SLOWEST = MILLISECOND // 2048
-"""The time for a byte of a large value, also at a busy member."""
+HEDGE_DELAY_NS = 120 * MILLISECOND
+"""How long to wait for a response before also trying the next member."""
 
-AGAIN = SECOND
-"""So long all members are asked again for what none of them knows: a copy may soon be whole."""
+TIMEOUT_PER_BYTE_NS = MILLISECOND // 2048
+"""Extra timeout per byte of a large value, sufficient even for a busy member."""
+
+READ_RETRY_PERIOD_NS = SECOND
+"""How long to keep retrying a read that no member can serve, since a replica may soon be
+complete.
+"""
 
 LATE = 5 * SECOND
-"""A write is carried out if its time stamp is not older than this."""
+"""Maximum age of a write's timestamp. Older writes are rejected as superseded."""
 
-LISTED_BYTES = 2**20
-"""After so many bytes a member lists no further shard in one reply."""
+MAX_LIST_RESPONSE_BYTES = 2**20
+"""A list response includes no further shards once it exceeds this size."""
 
 OWN_MAX = 20
-"""So many of its own writes to a shard a member remembers."""
+"""How many of its own writes to each shard a member remembers, for read-your-writes consistency."""
 
 
-class Unreachable(Exception):  # noqa: N818  # an outcome
-    """No whole copy could be reached, or not as many members as there have to be copies."""
+class Unreachable(Exception):  # noqa: N818  # passed to a callback, never raised
+    """No complete replica was reachable, or too few members confirmed a write."""
 
 
-class Refused(Exception):  # noqa: N818  # likewise
-    """A member has no room for an entry."""
+class Refused(Exception):  # noqa: N818  # passed to a callback, never raised
+    """A member rejected a write because its store is full."""
 
 
-Done = Callable[[Exception | None, int], None]
-"""Told how a write has ended."""
+WriteCallback = Callable[[Exception | None, int], None]
+"""Called with the error of a finished write, or None on success, and the current time."""
 
 
 @dataclass(slots=True, eq=False)
-class Write:
-    """A write of our user."""
+class PendingWrite:
+    """A write by the local application that has not been acknowledged yet."""
 
     shard: int
     key: bytes
     payload: bytes
     end: int
     until: int
-    done: Done | None
+    done: WriteCallback | None
     stamp: int = 0
     tries: int = 0
 
 
 @dataclass(slots=True, eq=False)
-class Job:
-    """A write on its way to enough members."""
+class ReplicationJob:
+    """A write that this member has executed and is replicating."""
 
     shard: int
     key: bytes
     dot: tuple[str, int]
     need: int
     until: int
-    answer: Answer | None
-    kept: set[str] = field(default_factory=set)
+    respond: Answer | None
+    confirmed: set[str] = field(default_factory=set)
     asked: set[str] = field(default_factory=set)
 
 
-class Listed(NamedTuple):
-    """What one shard has of a map."""
+class ShardListing(NamedTuple):
+    """The entries of a map in a single shard."""
 
     entries: list[tuple[bytes, bytes]]
-    """Keys and encoded values, in order of the keys."""
+    """Keys and encoded values, in key order."""
 
 
 class Found(NamedTuple):
-    """What a copy has under a key."""
+    """A replica's response to the read of a key."""
 
     kind: int
     stamp: int
     value: bytes | None
-    """Encoded; None where there is no entry."""
+    """The encoded value, or None if there is no entry."""
     end: int = 0
-    """When it ends, in tenths of a second since 1970; 0 if it stays."""
+    """The expiry time in tenths of a second since the Unix epoch, or 0 if the entry has no TTL."""
 
 
-NO_ANSWER = Found(NOTHING, 0, None)
+NO_REPLICA = Found(INCOMPLETE_ABSENT, 0, None)
 
 
 Place = tuple[int, bytes]
-"""A shard, and a key there; or the beginning of the keys that are to be listed."""
+"""A shard number and a key, or a key prefix when listing."""
 
 
 @dataclass(slots=True, eq=False)
-class Reading:
-    """A read of some entries, or of all in some shards."""
+class PendingRead:
+    """A read in progress, of either individual keys or all keys with a prefix."""
 
-    what: int
-    """READ or LIST."""
-    left: dict[Place, list[str]]
-    """Those that are not found yet, each with the members that were asked."""
+    request_type: int
+    """`READ` or `LIST`."""
+    unresolved: dict[Place, list[str]]
+    """The unresolved keys, each with the members already queried."""
     until: int
     done: Callable[[dict[Place, Any], int], None]
-    again_until: int = 0
+    retry_until: int = 0
     best: dict[Place, Any] = field(default_factory=dict)
-    waits: int = 0
+    pending_responses: int = 0
 
 
 class Requests:
-    """The reads and writes of one member's user, and its part in those of others."""
+    """Coordinates the local application's reads and writes, and serves remote coordinators.
+
+    Args:
+        when_saved: Calls its argument once all changes so far are on disk.
+    """
 
     def __init__(
         self,
@@ -150,9 +162,8 @@ class Requests:
         shards: Shards,
         calls: Calls,
         store: Store,
-        saved: Callable[[Callable[[int], None], int], None],
+        when_saved: Callable[[Callable[[int], None], int], None],
     ) -> None:
-        """`saved` calls a function when all that was kept until now is on the disk."""
         self._shared = shared
         self._membership = shared.membership
         self._timers = shared.timers.scope(Requests)
@@ -160,189 +171,220 @@ class Requests:
         self._calls = calls
         self._store = store
         self._clock: HybridClock = store.clock
-        self._saved = saved
+        self._when_saved = when_saved
         self._number = 0
         self._own: dict[int, dict[tuple[str, int], None]] = {}
-        """The last acknowledged writes of this member's user, by shard."""
+        """The dots of the local application's latest acknowledged writes, by shard."""
         shards.requests |= {
             PUT: self._on_put,
-            KEEP: self._on_keep,
+            REPLICATE: self._on_replicate,
             READ: self._on_read,
             LIST: self._on_list,
         }
 
     @property
     def is_ready(self) -> bool:
-        """Whether this member knows all others, and so the holders."""
+        """Whether this member knows all participants, and can therefore locate the replicas."""
         placement = self._shards.placement
         placement.refresh()
         return self._shared.readiness.ready and placement.was_complete
 
-    def _ask(
+    def _send(
         self,
         name: str,
-        what: list[Any],
+        request: list[Any],
         until: int,
-        then: Callable[[list[Any] | None, int], None],
+        on_response: Callable[[list[Any] | None, int], None],
         now: int,
         latest: int = 0,
     ) -> None:
-        """Ask another member, or this one; `then` gets the reply, or None."""
+        """Send `request` to member `name`, which may be this member. `on_response` receives the
+        response, or None on timeout.
+        """
         if name != self._membership.me.name:
-            self._shards.ask(name, what, until, then, now, latest)
+            self._shards.send_request(name, request, until, on_response, now, latest)
             return
 
-        waits = [then]
+        pending = [on_response]
 
-        def answer(body: bytes, now: int) -> None:
-            if waits:
-                waits.pop()(msgpack.unpackb(body), now)
+        def respond(body: bytes, now: int) -> None:
+            if pending:
+                pending.pop()(msgpack.unpackb(body), now)
 
         def give_up(now: int) -> None:
-            if waits:
-                waits.pop()(None, now)
+            if pending:
+                pending.pop()(None, now)
 
-        self._shards.requests[what[0]](self._membership.me, what[1:], until, answer, now)
-        if waits:
-            self._later(until, give_up)
+        self._shards.requests[request[0]](self._membership.me, request[1:], until, respond, now)
+        if pending:
+            self._schedule(until, give_up)
 
-    def _later(self, at: int, do: Callable[[int], None]) -> None:
+    def _schedule(self, at: int, action: Callable[[int], None]) -> None:
         self._number += 1
-        self._timers.set(("shards, later", self._number), at, do)
+        self._timers.set(("retry", self._number), at, action)
 
     # Writing.
 
     def put(
-        self, shard: int, key: bytes, payload: Value, end: int, until: int, now: int, done: Done
+        self,
+        shard: int,
+        key: bytes,
+        payload: Value,
+        end: int,
+        until: int,
+        now: int,
+        done: WriteCallback,
     ) -> None:
-        """Write an entry; `DELETED` deletes it. It ends at `end`, in tenths of a second, unless
-        that is 0. `done` is called with what went wrong, or None.
+        """Write an entry, or delete it if `payload` is `DELETED`.
+
+        Args:
+            end: The expiry time in tenths of a second since the Unix epoch, or 0 for no TTL.
+            until: The deadline for the write.
+            done: Called with the error, or None on success.
         """
         self._shards.use(now)
         data = b"" if payload is DELETED else pack(payload)
-        self._try(Write(shard, key, data, end, until, done), now)
+        self._attempt_write(PendingWrite(shard, key, data, end, until, done), now)
 
-    def _try(self, write: Write, now: int) -> None:
-        """Ask the next member to carry a write out."""
+    def _attempt_write(self, write: PendingWrite, now: int) -> None:
+        """Send `write` to the next member in the preference list, or fail it at its deadline."""
         if write.done is None:
             return
         placement = self._shards.placement
         order = placement.order(write.shard) if self.is_ready else []
         if now >= write.until:
-            holding = any(part.weight for part in placement.parts.values())
-            why = "too few members have confirmed it"
-            none = "shard_weight is 0 at all members, so none holds anything"
-            self._end(write, Unreachable(why if holding else none), now)
+            has_capacity = any(part.weight for part in placement.parts.values())
+            if has_capacity:
+                reason = "too few members confirmed the write before the timeout"
+            else:
+                reason = "shard_weight is 0 on all members, so no member can store shards"
+            self._finish_write(write, Unreachable(reason), now)
         elif not order:
-            self._later(min(now + SILENT, write.until), partial(self._try, write))
+            self._schedule(
+                min(now + HEDGE_DELAY_NS, write.until), partial(self._attempt_write, write)
+            )
         else:
             write.stamp = write.stamp or self._clock.tick()
             need = min(placement.copies, len(order))
-            what = [PUT, write.shard, write.key, write.payload, write.end, write.stamp, need]
+            request = [PUT, write.shard, write.key, write.payload, write.end, write.stamp, need]
             name = order[write.tries % len(order)]
             write.tries += 1
-            patience = 5 * SILENT + write.tries * len(write.payload) * SLOWEST
-            until = min(now + patience, write.until)
-            then = partial(self._written, write, write.stamp)
-            self._ask(name, what, until, then, now, write.until)
+            timeout = 5 * HEDGE_DELAY_NS + write.tries * len(write.payload) * TIMEOUT_PER_BYTE_NS
+            until = min(now + timeout, write.until)
+            on_response = partial(self._on_write_response, write, write.stamp)
+            self._send(name, request, until, on_response, now, write.until)
 
-    def _written(self, write: Write, stamp: int, said: list[Any] | None, now: int) -> None:
-        """What a member says of a write."""
+    def _on_write_response(
+        self, write: PendingWrite, stamp: int, response: list[Any] | None, now: int
+    ) -> None:
+        """Handle the response to a write attempt, or its timeout."""
         if write.done is None or stamp != write.stamp:
             return
-        if said is None:
-            self._try(write, now)
-        elif said[0] == STORED:
+        if response is None:
+            self._attempt_write(write, now)
+        elif response[0] == STORED:
             own = self._own.setdefault(write.shard, {})
-            own[str(said[1]), int(said[2])] = None
+            own[str(response[1]), int(response[2])] = None
             if len(own) > OWN_MAX:
                 del own[next(iter(own))]
-            self._end(write, None, now)
-        elif said[0] == OVERTAKEN:
-            write.stamp = self._clock.tick(int(said[1]))
-            self._try(write, now)
+            self._finish_write(write, None, now)
+        elif response[0] == SUPERSEDED:
+            write.stamp = self._clock.tick(int(response[1]))
+            self._attempt_write(write, now)
         else:
-            self._end(write, Refused(str(said[1])), now)
+            self._finish_write(write, Refused(str(response[1])), now)
 
-    def _end(self, write: Write, error: Exception | None, now: int) -> None:
+    def _finish_write(self, write: PendingWrite, error: Exception | None, now: int) -> None:
         done, write.done = write.done, None
         if done is not None:
             done(error, now)
 
-    def _on_put(self, _: Claim, what: list[Any], until: int, answer: Answer, now: int) -> None:
-        """Carry a write out, once."""
-        number, key, data, end, stamp, need = what
+    def _on_put(self, _: Claim, request: list[Any], until: int, respond: Answer, now: int) -> None:
+        """Execute a write idempotently, and start replicating it."""
+        shard_id, key, data, end, stamp, need = request
         payload: Any = DELETED if not data else Timed.of(end, data) if end else unpack(data)
-        shard = self._shards.copy(number).shard
+        shard = self._shards.copy(shard_id).shard
         last, _held = shard.held(key)
         if stamp == last and shard.payload(key) == payload:
-            pass  # it came again
+            # This is a retry of a write that has already been applied.
+            pass
         elif stamp <= last or stamp < self._clock.wall() - LATE:
-            answer(msgpack.packb([OVERTAKEN, max(last, self._clock.wall())]), now)
+            respond(msgpack.packb([SUPERSEDED, max(last, self._clock.wall())]), now)
             return
-        elif why := self._no_room(payload, shard.payload(key)):
-            answer(msgpack.packb([REFUSED, why]), now)
+        elif reason := self._capacity_error(payload, shard.payload(key)):
+            respond(msgpack.packb([STORE_FULL, reason]), now)
             return
         else:
             shard.write(key, payload, stamp)
-            self._shards.changed(number, [key])
-        job = Job(number, key, shard.last_dot(key), need, until, answer)
+            self._shards.mark_changed(shard_id, [key])
+        job = ReplicationJob(shard_id, key, shard.last_dot(key), need, until, respond)
         self._spread(job, now)
-        self._saved(partial(self._kept, job, self._membership.me.name), now)
+        self._when_saved(partial(self._count_ack, job, self._membership.me.name), now)
 
-    def _no_room(self, payload: Any, before: Any) -> str:
+    def _capacity_error(self, payload: Any, previous: Any) -> str:
+        """Return why the store is too full for `payload`, or "". A write that does not grow the
+        entry is always allowed.
+        """
         limits = self._store.limits
-        if limits is None or payload is DELETED or not (why := limits.full()):
+        if limits is None or payload is DELETED or not (reason := limits.full()):
             return ""
-        return "" if len(pack(payload)) <= len(pack(before)) else why
+        return "" if len(pack(payload)) <= len(pack(previous)) else reason
 
-    def _spread(self, job: Job, now: int) -> None:
-        """Send a write to all that have a whole copy, and to enough others, until they confirm."""
-        if job.answer is None or now >= job.until or job.shard not in self._shards.copies:
+    def _spread(self, job: ReplicationJob, now: int) -> None:
+        """Send a write to all complete replicas and enough further members, until they confirm."""
+        if job.respond is None or now >= job.until or job.shard not in self._shards.copies:
             return
         me, placement = self._membership.me.name, self._shards.placement
-        past = {me, *job.asked}
-        whole = [name for name in placement.whole_at(job.shard) if name not in past]
-        order = [n for n in placement.order(job.shard) if n not in past and n not in whole]
-        lacking = job.need - len({*job.kept, me}) - len(whole)
-        chosen = whole + order[: max(0, lacking)]
+        contacted = {me, *job.asked}
+        complete = [name for name in placement.whole_at(job.shard) if name not in contacted]
+        order = [n for n in placement.order(job.shard) if n not in contacted and n not in complete]
+        shortfall = job.need - len({*job.confirmed, me}) - len(complete)
+        chosen = complete + order[: max(0, shortfall)]
         data = self._shards.copies[job.shard].shard.leaf(job.key)
         for name in chosen:
             job.asked.add(name)
-            self._ask(
-                name, [KEEP, job.shard, data], job.until, partial(self._confirmed, job, name), now
+            self._send(
+                name,
+                [REPLICATE, job.shard, data],
+                job.until,
+                partial(self._on_replicate_response, job, name),
+                now,
             )
-        if len(job.kept) < job.need:
-            self._later(min(now + SILENT, job.until), partial(self._spread, job))
+        if len(job.confirmed) < job.need:
+            self._schedule(min(now + HEDGE_DELAY_NS, job.until), partial(self._spread, job))
 
-    def _confirmed(self, job: Job, name: str, said: list[Any] | None, now: int) -> None:
-        if said is not None:
-            self._kept(job, name, now)
+    def _on_replicate_response(
+        self, job: ReplicationJob, name: str, response: list[Any] | None, now: int
+    ) -> None:
+        if response is not None:
+            self._count_ack(job, name, now)
 
-    def _kept(self, job: Job, name: str, now: int) -> None:
-        """A member has the write."""
-        job.kept.add(name)
-        if len(job.kept) >= job.need and job.answer is not None:
-            answer, job.answer = job.answer, None
-            answer(msgpack.packb([STORED, *job.dot]), now)
+    def _count_ack(self, job: ReplicationJob, name: str, now: int) -> None:
+        """Count member `name` as having the write, and acknowledge the write once enough do."""
+        job.confirmed.add(name)
+        if len(job.confirmed) >= job.need and job.respond is not None:
+            respond, job.respond = job.respond, None
+            respond(msgpack.packb([STORED, *job.dot]), now)
 
-    def _on_keep(self, _: Claim, what: list[Any], __: int, answer: Answer, now: int) -> None:
-        """Keep an entry that another member has written."""
-        number, data = what
-        keys = self._shards.copy(number).shard.take_write(data)
-        self._shards.changed(number, keys)
-        self._saved(partial(answer, msgpack.packb([])), now)
+    def _on_replicate(
+        self, _: Claim, request: list[Any], __: int, respond: Answer, now: int
+    ) -> None:
+        """Store an entry replicated by another member, and confirm once it is on disk."""
+        shard_id, data = request
+        keys = self._shards.copy(shard_id).shard.take_write(data)
+        self._shards.mark_changed(shard_id, keys)
+        self._when_saved(partial(respond, msgpack.packb([])), now)
 
     # Reading.
 
     def here(self, shard: int, key: bytes) -> Value:
-        """The value of a key by the copy of this member, `DELETED` where it has none; None if that
-        may lack something.
+        """Return the value of `key` in the local replica, or `DELETED` if it has no entry. Return
+        None if the replica is missing, incomplete, or behind this member's own writes.
         """
-        copy, own = self._shards.copies.get(shard), self._own.get(shard)
-        if copy is None or not copy.whole or (own and not copy.shard.has_all(own)):
+        replica, own = self._shards.copies.get(shard), self._own.get(shard)
+        if replica is None or not replica.whole or (own and not replica.shard.has_all(own)):
             return None
-        return copy.shard.held(key)[1]
+        return replica.shard.held(key)[1]
 
     def get(
         self,
@@ -351,133 +393,144 @@ class Requests:
         now: int,
         done: Callable[[dict[tuple[int, bytes], Found], int], None],
     ) -> None:
-        """Read entries, each by its shard and key; `done` gets what was found of each."""
+        """Read the entries identified by `(shard, key)` pairs, and pass the results to `done`."""
         self._shards.use(now)
-        self._go_on(Reading(READ, {each: [] for each in keys}, until, done), now)
+        self._continue_read(
+            PendingRead(READ, {location: [] for location in keys}, until, done), now
+        )
 
     def entries_in(
         self,
         shards: Sequence[int],
-        beginning: bytes,
+        prefix: bytes,
         until: int,
         now: int,
-        done: Callable[[dict[Place, Listed], int], None],
+        done: Callable[[dict[Place, ShardListing], int], None],
     ) -> None:
-        """Read all entries in these shards whose keys begin so; shards that are out of reach are
-        missing from what `done` gets.
+        """List the entries in `shards` whose keys start with `prefix`, and pass the results to
+        `done`. Unreachable shards are omitted from the results.
         """
         self._shards.use(now)
-        left: dict[Place, list[str]] = {(shard, beginning): [] for shard in shards}
-        self._go_on(Reading(LIST, left, until, done), now)
+        unresolved: dict[Place, list[str]] = {(shard, prefix): [] for shard in shards}
+        self._continue_read(PendingRead(LIST, unresolved, until, done), now)
 
-    def _go_on(self, reading: Reading, now: int) -> None:
-        """Ask the next member for each entry that was not found yet."""
-        if not self.is_ready and now < reading.until:
-            self._later(min(now + SILENT, reading.until), partial(self._go_on, reading))
+    def _continue_read(self, read: PendingRead, now: int) -> None:
+        """Query the next member for each unresolved key, or finish the read."""
+        if not self.is_ready and now < read.until:
+            self._schedule(
+                min(now + HEDGE_DELAY_NS, read.until), partial(self._continue_read, read)
+            )
             return
-        reading.again_until = reading.again_until or min(now + AGAIN, reading.until)
+        read.retry_until = read.retry_until or min(now + READ_RETRY_PERIOD_NS, read.until)
         by_name: dict[str, list[Place]] = {}
         unknown = list[Place]()
-        for each, asked in [*reading.left.items()]:
-            name = self._next(each[0], asked) if now < reading.until else None
-            if name is None and now < reading.again_until and not _is_known(reading, each):
-                unknown.append(each)
+        for location, asked in [*read.unresolved.items()]:
+            name = self._next_member(location[0], asked) if now < read.until else None
+            if name is None and now < read.retry_until and not _is_known(read, location):
+                unknown.append(location)
             elif name is None:
-                del reading.left[each]
+                del read.unresolved[location]
             else:
                 asked.append(name)
-                by_name.setdefault(name, []).append(each)
+                by_name.setdefault(name, []).append(location)
         if not by_name and unknown:
-            for each in unknown:
-                reading.left[each].clear()
-            self._later(min(now + SILENT, reading.again_until), partial(self._go_on, reading))
+            for location in unknown:
+                read.unresolved[location].clear()
+            self._schedule(
+                min(now + HEDGE_DELAY_NS, read.retry_until), partial(self._continue_read, read)
+            )
             return
         if not by_name:
-            reading.done(reading.best, now)
+            read.done(read.best, now)
             return
-        reading.waits = len(by_name)
-        for name, some in by_name.items():
-            own = [[*self._own.get(shard, ())] for shard, _ in some]
-            patience = SILENT if reading.what == READ else 10 * SILENT
-            until = min(now + patience, reading.until)
-            then = partial(self._was_read, reading, name, some)
-            self._ask(name, [reading.what, some, own], until, then, now, reading.until)
+        read.pending_responses = len(by_name)
+        for name, locations in by_name.items():
+            own = [[*self._own.get(shard, ())] for shard, _ in locations]
+            timeout = HEDGE_DELAY_NS if read.request_type == READ else 10 * HEDGE_DELAY_NS
+            until = min(now + timeout, read.until)
+            on_response = partial(self._on_read_response, read, name, locations)
+            self._send(
+                name, [read.request_type, locations, own], until, on_response, now, read.until
+            )
 
-    def _next(self, shard: int, asked: list[str]) -> str | None:
-        """The next member to ask: this one if it has a whole copy, others that have, then all."""
+    def _next_member(self, shard: int, asked: list[str]) -> str | None:
+        """Return the next member to query: complete replicas first, starting with the local
+        replica, and then all participants.
+        """
         placement, me = self._shards.placement, self._membership.me.name
-        copy = self._shards.copies.get(shard)
-        first = [me] if copy is not None and copy.whole else []
-        whole, order = placement.whole_at(shard), placement.order(shard)
-        for name in chain(first, whole, order, placement.running):
+        replica = self._shards.copies.get(shard)
+        first = [me] if replica is not None and replica.whole else []
+        complete, order = placement.whole_at(shard), placement.order(shard)
+        for name in chain(first, complete, order, placement.running):
             if name not in asked:
                 return name
         return None
 
-    def _was_read(
+    def _on_read_response(
         self,
-        reading: Reading,
+        read: PendingRead,
         name: str,
-        some: list[Place],
-        said: list[Any] | None,
+        locations: list[Place],
+        response: list[Any] | None,
         now: int,
     ) -> None:
-        if said is not None:
-            for each in some[len(said) :]:  # there was no room for it
-                reading.left[each].remove(name)
-        for each, answer in zip(some, said or [], strict=False):
-            if reading.what == LIST:
-                if answer is not None:
-                    reading.best[each] = Listed([(key, value) for key, value in answer])
-                    del reading.left[each]
+        if response is not None:
+            # These shards did not fit in the response, so the same member can be queried again.
+            for location in locations[len(response) :]:
+                read.unresolved[location].remove(name)
+        for location, result in zip(locations, response or [], strict=False):
+            if read.request_type == LIST:
+                if result is not None:
+                    read.best[location] = ShardListing([(key, value) for key, value in result])
+                    del read.unresolved[location]
                 continue
-            found, best = Found(*answer), reading.best.get(each)
+            found, best = Found(*result), read.best.get(location)
             if best is not None:
-                latest = max(found, best, key=lambda one: one.stamp)
+                latest = max(found, best, key=lambda candidate: candidate.stamp)
                 found = latest._replace(kind=max(found.kind, best.kind))
-            reading.best[each] = found
+            read.best[location] = found
             if found.kind == OWN:
-                reading.left.pop(each, None)
-        reading.waits -= 1
-        if not reading.waits:
-            self._go_on(reading, now)
+                read.unresolved.pop(location, None)
+        read.pending_responses -= 1
+        if not read.pending_responses:
+            self._continue_read(read, now)
 
-    def _on_read(self, _: Claim, what: list[Any], __: int, answer: Answer, now: int) -> None:
-        some, own = what
+    def _on_read(self, _: Claim, request: list[Any], __: int, respond: Answer, now: int) -> None:
+        locations, own = request
         found = [
-            self._found(number, key, [(dot[0], dot[1]) for dot in dots])
-            for (number, key), dots in zip(some, own, strict=True)
+            self._read_local(shard_id, key, [(dot[0], dot[1]) for dot in dots])
+            for (shard_id, key), dots in zip(locations, own, strict=True)
         ]
-        answer(msgpack.packb(found), now)
+        respond(msgpack.packb(found), now)
 
-    def _on_list(self, _: Claim, what: list[Any], __: int, answer: Answer, now: int) -> None:
+    def _on_list(self, _: Claim, request: list[Any], __: int, respond: Answer, now: int) -> None:
         found, size = list[Any](), 0
-        for number, beginning in what[0]:
-            copy = self._shards.copies.get(number)
-            if copy is None or not copy.whole:
+        for shard_id, prefix in request[0]:
+            replica = self._shards.copies.get(shard_id)
+            if replica is None or not replica.whole:
                 found.append(None)
                 continue
-            if size > LISTED_BYTES:
+            if size > MAX_LIST_RESPONSE_BYTES:
                 break
-            leaves = copy.shard.leaves()
-            some = sorted((key, pack(value)) for key, value in leaves if key.startswith(beginning))
-            found.append(some)
-            size += sum(len(key) + len(value) for key, value in some)
-        answer(msgpack.packb(found), now)
+            leaves = replica.shard.leaves()
+            entries = sorted((key, pack(value)) for key, value in leaves if key.startswith(prefix))
+            found.append(entries)
+            size += sum(len(key) + len(value) for key, value in entries)
+        respond(msgpack.packb(found), now)
 
-    def _found(self, number: int, key: bytes, own: list[tuple[str, int]]) -> Found:
-        copy = self._shards.copies.get(number)
-        if copy is None:
-            return NO_ANSWER
-        stamp, value = copy.shard.held(key)
-        data, payload = None if value is DELETED else pack(value), copy.shard.payload(key)
+    def _read_local(self, shard_id: int, key: bytes, own: list[tuple[str, int]]) -> Found:
+        replica = self._shards.copies.get(shard_id)
+        if replica is None:
+            return NO_REPLICA
+        stamp, value = replica.shard.held(key)
+        data, payload = None if value is DELETED else pack(value), replica.shard.payload(key)
         end = payload.end if type(payload) in ENDING else 0
-        if not copy.whole:
-            return Found(NOTHING if data is None else FOUND, stamp, data, end)
-        return Found(OWN if copy.shard.has_all(own) else ABSENT_OR_FOUND, stamp, data, end)
+        if not replica.whole:
+            return Found(INCOMPLETE_ABSENT if data is None else INCOMPLETE_FOUND, stamp, data, end)
+        return Found(OWN if replica.shard.has_all(own) else ABSENT_OR_FOUND, stamp, data, end)
 
 
-def _is_known(reading: Reading, each: Place) -> bool:
-    """Whether a member has answered that would know this."""
-    best = reading.best.get(each)
-    return best is not None and (isinstance(best, Listed) or best.kind != NOTHING)
+def _is_known(read: PendingRead, location: Place) -> bool:
+    """Return whether any response so far had information about `location`."""
+    best = read.best.get(location)
+    return best is not None and (isinstance(best, ShardListing) or best.kind != INCOMPLETE_ABSENT)

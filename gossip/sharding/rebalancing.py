@@ -1,18 +1,20 @@
-"""The copies of shards that one member has: how they become whole, and when they go.
+"""Manages this member's shard replicas: catch-up, repair, and removal after handoff.
 
-* A member that holds a shard asks all others what its copy lacks, and takes that over. When each
-  has answered that it has no more, the copy is *whole*: only then does it say that an entry does
-  not exist. It begins at once where there are fewer whole copies than there have to be, and else
-  after a while, so that short processes and short absences move nothing.
-* A member that does not hold a shard any more drops its copy when all holders have answered that
-  they have all of it: those whose copy is whole, and who do not give it up themselves. So no two
-  rely on each other, whatever their tables say. Until then, its copy gets writes and is read.
-* Where nobody has a whole copy, one can only become whole if its member is ready and none that had
-  copies is missing. If it was alone, it starts from here again when it meets somebody.
-* Whole copies are compared after changes.
+* **Catch-up.** A holder of a shard fetches what its replica is missing from all other members. Once
+  every member reports having nothing more, the replica is *complete*. Only a complete replica may
+  report that an entry does not exist. Catch-up starts promptly if the shard is under-replicated,
+  and otherwise after a delay, so that short-lived processes and brief absences move no data.
+* **Handoff.** A member that no longer holds a shard drops its replica once all holders confirm that
+  they have all its data. A confirmation counts only if the holder's replica is complete and is not
+  being handed off itself, so two members never rely on each other, even if their member tables
+  disagree. Until it is dropped, the replica continues to serve reads and writes.
+* **Bootstrap.** If no complete replica exists, a replica can become complete only if its member is
+  ready and no member that had replicas is missing. A replica that became complete while its member
+  was alone must catch up again when the member meets another.
+* **Repair.** Complete replicas are compared after changes.
 
-All of this happens in *rounds*: one question to each member, about all shards that concern it, and
-then what they lack of each other, a part at a time.
+All of this happens in *rounds*. A round sends each member a single request covering all relevant
+shards, and then transfers the missing data in both directions, in bounded steps.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from enum import IntEnum
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -35,80 +38,95 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .placement import SHARDS, Part, Placement, bits
 
-CALL = 2
-"""The kind of calls about shards."""
+SHARD_RPC_KIND = 2
+"""The RPC kind of all sharding requests."""
 
-OFFER, FETCH, TAKE = 1, 2, 3
-"""What a call of a round asks for: what others have; what is lacking here; to take what is lacking
-there."""
 
-WHOLE, WAS_WHOLE, HAS_MORE, HAS_ALL, GIVES_UP = 1, 2, 4, 8, 16
-"""What a member says of its copy, compared with that of the caller."""
+class RoundRequest(IntEnum):
+    """The request types used by rounds. `coordinator.py` defines the remaining types."""
 
-PAUSE = 400 * MILLISECOND
-"""The time between two rounds in which nothing was moved."""
+    COMPARE = 1
+    """Compare the receiver's replicas with the sender's."""
+    FETCH = 2
+    """Return the data that the sender is missing."""
+    PUSH = 3
+    """Merge the enclosed data, which the receiver is missing."""
 
-AT_ONCE = 20 * MILLISECOND
-"""The time from a change of who has what to the next round, while a member leaves. Several changes
-come together."""
 
-SOON = SECOND
-"""So long is a member a holder before it takes over data of which a copy is lost."""
+COMPLETE, WAS_COMPLETE, HAS_MORE, HAS_ALL, HANDING_OFF = 1, 2, 4, 8, 16
+"""Flags that describe a member's replica. `HAS_MORE` and `HAS_ALL` are relative to the requester's
+replica.
+"""
 
-COMPARED_AFTER = 2 * SECOND
-"""So long after a change whole copies are compared."""
+ROUND_INTERVAL_NS = 400 * MILLISECOND
+"""Interval between rounds that transfer nothing."""
 
-LONGEST_PAUSE = 30 * SECOND
-"""The longest time between two questions about copies that wait for a missing member."""
+HANDOFF_ROUND_DELAY_NS = 20 * MILLISECOND
+"""Delay from a placement change to the next round while a member is leaving. The delay coalesces
+changes that arrive together.
+"""
 
-PATIENCE = 2 * SECOND
-"""How long a round waits for an answer."""
+RECOVERY_DELAY_NS = SECOND
+"""How long a member must have been a holder before it restores an under-replicated shard."""
+
+REPAIR_DELAY_NS = 2 * SECOND
+"""Delay from a change until complete replicas are compared."""
+
+MAX_BLOCKED_BACKOFF_NS = 30 * SECOND
+"""Maximum backoff between requests about replicas that are blocked on a missing member."""
+
+SHARD_RPC_TIMEOUT_NS = 2 * SECOND
+"""How long a round waits for a response."""
 
 MOVED_BYTES = 256 * 1024
-"""About so many bytes are moved with one call: some milliseconds of work."""
+"""Approximate limit on the bytes transferred by a single RPC, a few milliseconds of work."""
 
-MOVED_SHARDS = 64
+MAX_TRANSFER_SHARDS = 64
 
-MALFORMED = ValueError, TypeError, KeyError, IndexError, AttributeError, CrdtError
-"""What messages raise that no member sends."""
+MALFORMED_ERRORS = ValueError, TypeError, KeyError, IndexError, AttributeError, CrdtError
+"""The exceptions that handling a malformed message can raise."""
 
-WHOLE_KEY = b"w"
-"""The key of the record that a copy is whole. Those of leaves begin with 2."""
+COMPLETE_MARKER_KEY = b"w"
+"""Key of the persisted record that marks a replica as complete. Leaf keys begin with byte 2."""
 
-TIDIED_AFTER = 60 * SECOND
-"""The time after which it is looked again who has gone for good."""
+STATUS_GC_INTERVAL_NS = 60 * SECOND
+"""Interval between checks for members that are permanently gone."""
 
 KEEP = 15 * SECOND
-"""What is left of a deletion is kept for longer than any request lasts."""
+"""How long tombstones are retained. This is longer than any request can last."""
 
 
 @dataclass(slots=True, eq=False)
 class Copy:
-    """A member's copy of one shard."""
+    """This member's replica of a shard."""
 
     shard: Shard
     whole: bool = False
-    was_whole: bool = False
-    """Whether it was whole before this boot: only what is new has to be sent."""
-    alone: bool = False
-    """Whether it is whole because nobody else was there."""
+    was_complete: bool = False
+    """Whether the replica was ever complete, even before a restart. If so, it needs only recent
+    changes.
+    """
+    completed_alone: bool = False
+    """Whether the replica is complete only because there were no other members."""
     gives_up: bool = False
-    """Whether this member does not hold it."""
-    since: int = 0
-    """When this member became its holder."""
+    """Whether the replica is being handed off, because this member is no longer a holder."""
+    holder_since: int = 0
+    """When this member became a holder."""
     version: int = 0
-    agreed: tuple[int, bytes] = -1, b""
-    """The version at which all whole copies were the same, and a hash of who ran then."""
+    last_match: tuple[int, bytes] = -1, b""
+    """The version at which all complete replicas matched, and the participant hash at the time."""
     compare_at: int = 0
-    waits: tuple[int, bytes] = 0, b""
-    """Until when it takes nothing over, if `Shards._situation` is still this."""
+    deferral: tuple[int, bytes] = 0, b""
+    """The time until which catch-up is deferred, and the `Shards._membership_key` for which this
+    deferral is valid.
+    """
     is_blocked: bool = False
-    """Whether it waits for a member that is missing."""
+    """Whether the replica is waiting for a missing member."""
     measured: tuple[int, int, int] = -1, 0, 0
-    """A version, with the entries and bytes that it had."""
+    """The cached result of `measure`, preceded by the version it applies to."""
 
     def measure(self) -> tuple[int, int]:
-        """The number of entries, and their bytes."""
+        """Return the number of entries and their total size in bytes."""
         if self.measured[0] != self.version:
             sizes = [len(key) + len(pack(value)) for key, value in self.shard.leaves()]
             self.measured = self.version, len(sizes), sum(sizes)
@@ -117,57 +135,63 @@ class Copy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardsView:
-    """The shards of all sharded maps, as one member sees them."""
+    """The state of the shards of all sharded maps, as seen by one member."""
 
     copies: int
-    """How many copies of each there have to be."""
+    """The replication factor: how many replicas each shard should have."""
     held: int
-    """The shards with a whole copy here."""
+    """The number of shards for which this member has a complete replica."""
     entries: int
-    """The entries in these."""
+    """The number of entries in this member's complete replicas."""
     bytes: int
-    """The bytes in these."""
+    """The size of the entries in this member's complete replicas."""
     lacking: int
-    """The shards of which a holder has no whole copy yet, at any member."""
+    """The number of under-replicated shards in the cluster: shards with a holder that is suspected
+    or has no complete replica yet.
+    """
     moving: int
-    """Those that this member takes over or gives up."""
+    """The number of shards this member is receiving or handing off."""
 
 
-class State(NamedTuple):
-    """What another member says of its copy."""
+class ReplicaReport(NamedTuple):
+    """Another member's report about its replica of a shard."""
 
-    said: int
+    flags: int
     seen: bytes
-    """What it has seen, if it lacks something of ours."""
+    """The replica's causal context, if the replica is missing local updates."""
 
 
 @dataclass(slots=True, eq=False)
 class Round:
-    """The questions that are under way."""
+    """The comparison requests in flight."""
 
     asked: dict[int, list[str]]
-    """Who was asked about each shard."""
+    """The members queried about each shard."""
     versions: dict[int, int]
     until: int
-    """When it is given up: an answer may have been no answer."""
-    waits: int = 0
-    """The number of members that have not answered."""
-    others_miss: bool = False
-    """Whether a member misses somebody, or sees others than we do."""
-    heard: dict[int, dict[str, State]] = field(default_factory=dict)
+    """When the round is abandoned, in case a malformed response keeps it from finishing."""
+    pending_responses: int = 0
+    """The number of members that have not responded yet."""
+    has_missing_members: bool = False
+    """Whether any responder reported a missing member or a different set of participants."""
+    reports: dict[int, dict[str, ReplicaReport]] = field(default_factory=dict)
 
 
 class Move(NamedTuple):
-    """What one copy lacks of another one."""
+    """A pending transfer of a shard's missing data to or from member `name`."""
 
     name: str
     shard: int
     seen: bytes | None
-    """What that member has seen, if it gets something; None if it is asked."""
+    """The member's causal context for a push, or None for a fetch."""
 
 
 class Shards:
-    """The copies of one member."""
+    """The shard replicas stored on this member.
+
+    Args:
+        save: Persists a record, or deletes it if the value is None.
+    """
 
     def __init__(
         self,
@@ -180,180 +204,187 @@ class Shards:
         save: Callable[[bytes, bytes | None], None],
         drops: Counter[str],
     ) -> None:
-        """`save` keeps a record for the next run, or deletes it."""
         self._shared = shared
         self._membership = shared.membership
         self._timers = shared.timers.scope(Shards)
         self._move_after = shared.timing.move_after
         self._calls = calls
         self._replica = replica
-        self._made = 0
-        """How many copies there have been."""
+        self._replicas_created = 0
+        """The number of replicas this process has created."""
         self._clock = clock
         self._save = save
         self._has_disk = has_disk(shared.membership.me.more)
         self._drops = drops
-        calls.handlers[CALL] = self._on_call
+        calls.handlers[SHARD_RPC_KIND] = self._on_request
         self.placement = placement
         self.copies: dict[int, Copy] = {}
         self.requests: dict[int, Callable[[Claim, list[Any], int, Answer, int], None]] = {}
-        """What carries out the calls that are not about a round."""
+        """The handlers for request types that are not part of a round."""
         self.settings = 2, 1.0
-        """How many copies there have to be, and how much this member holds."""
-        self._leaves = False
-        self._left: Callable[[int], None] | None = None
-        """Called when a leaving member has handed its copies over."""
+        """The configured replication factor and this member's weight."""
+        self._is_leaving = False
+        self._on_handed_off: Callable[[int], None] | None = None
+        """Called when a leaving member has finished handing off its replicas."""
         self._round: Round | None = None
         self._moves: deque[Move] = deque()
-        self._retry = 0, 0, PAUSE
-        """When to ask about blocked copies again, `placement.changes` at the last time, and the
-        next pause.
+        self._retry = 0, 0, ROUND_INTERVAL_NS
+        """The next retry time for blocked replicas, `placement.changes` at the last retry, and the
+        next backoff.
         """
         self._is_moving = False
         self._moves_until = 0
-        """When it is given up to wait for the answer about moved shards."""
-        self._patience = PATIENCE
-        """How long that takes; longer after a silence."""
-        self._tidy_at = 0
+        """When to stop waiting for the response to the current transfer."""
+        self._transfer_timeout = SHARD_RPC_TIMEOUT_NS
+        """The transfer timeout, which doubles after each timeout."""
+        self._next_gc_at = 0
         self._is_published = False
 
-    # Taking part.
+    # Participation.
 
     @property
     def is_used(self) -> bool:
-        """Whether this member takes part."""
+        """Whether this member participates in sharding."""
         return self._is_published
 
     def use(self, now: int) -> None:
-        """Take part from now on."""
+        """Start participating in sharding, if this member does not already."""
         if not self._is_published:
             self._is_published = True
             self._publish()
             self._timers.set("shards", now, self._begin_round)
 
     def settle(self, now: int) -> None:
-        """The internal map or the member table has changed."""
+        """React to a change in the announced statuses or the member table."""
         if not self._is_published and self.placement.is_used and self._shared.readiness.ready:
             self.use(now)
         if self._is_published and self.placement.refresh():
-            part = self.placement.parts.get(self._membership.me.name)
-            if part is None or part != self._part():  # renamed, or deleted by another one
+            status = self.placement.parts.get(self._membership.me.name)
+            # This member was renamed, or another member deleted its status.
+            if status is None or status != self._status():
                 self._publish()
-            if any(part.leaves for part in self.placement.parts.values()):  # it waits for others
-                self._timers.set("shards", now + AT_ONCE, self._begin_round)
+            # A leaving member is waiting for the handoff, so start the next round early.
+            if any(status.is_leaving for status in self.placement.parts.values()):
+                self._timers.set("shards", now + HANDOFF_ROUND_DELAY_NS, self._begin_round)
 
-    def _part(self) -> Part:
-        whole = sum(1 << number for number, copy in self.copies.items() if copy.whole)
-        return Part(self._membership.me.epoch, *self.settings, self._leaves, whole)
+    def _status(self) -> Part:
+        complete = sum(1 << shard_id for shard_id, replica in self.copies.items() if replica.whole)
+        return Part(self._membership.me.epoch, *self.settings, self._is_leaving, complete)
 
     def _publish(self) -> None:
-        self.placement.publish(self._part())
+        self.placement.publish(self._status())
         self.placement.refresh()
 
-    def leave(self, now: int, until: int, then: Callable[[int], None]) -> None:
-        """Hand all copies over, for as long as that; then call `then`."""
+    def leave(self, now: int, deadline: int, on_done: Callable[[int], None]) -> None:
+        """Hand off all replicas, and call `on_done` when finished or at `deadline`."""
         is_last = not self._membership.others() and not self.placement.missing()
         if not self.copies or is_last:
-            then(now)
+            on_done(now)
             return
-        self._leaves, self._left = True, then
+        self._is_leaving, self._on_handed_off = True, on_done
         self._publish()
-        self._timers.set("shards left", until, self._over)
+        self._timers.set("handoff deadline", deadline, self._finish_handoff)
         self._timers.set("shards", now, self._begin_round)
 
-    def _over(self, now: int) -> None:
-        then, self._left = self._left, None
-        self._timers.stop("shards left")
-        if any(self._is_last(number) for number in self.copies):
+    def _finish_handoff(self, now: int) -> None:
+        on_done, self._on_handed_off = self._on_handed_off, None
+        self._timers.stop("handoff deadline")
+        if any(self._is_last_replica(shard_id) for shard_id in self.copies):
             self._shared.troubles.tell("last holder", now)
-        if then is not None:
-            then(now)
+        if on_done is not None:
+            on_done(now)
 
-    def _is_last(self, number: int) -> bool:
-        """Whether entries would be out of reach without the copy of this member."""
-        me, whole = self._membership.me.name, self.placement.whole_at(number)
-        return self.copies[number].measure()[0] > 0 and not any(name != me for name in whole)
+    def _is_last_replica(self, shard_id: int) -> bool:
+        """Return whether this member has the only replica that keeps a shard's entries
+        reachable.
+        """
+        me, complete = self._membership.me.name, self.placement.whole_at(shard_id)
+        return self.copies[shard_id].measure()[0] > 0 and not any(name != me for name in complete)
 
     @property
     def size(self) -> int:
-        """The bytes of all entries here."""
-        return sum(copy.measure()[1] for copy in self.copies.values())
+        """The total size in bytes of the entries in all local replicas."""
+        return sum(replica.measure()[1] for replica in self.copies.values())
 
     def have_copies(self) -> bool:
-        """Whether each shard has as many whole copies as there have to be, at whichever members."""
+        """Return whether every shard has enough complete replicas, on any members."""
         if not self._is_published:
             return True
         placement = self.placement
         placement.refresh()
         parts = placement.parts.values()
-        need = min(placement.copies, sum(bool(p.weight) and not p.leaves for p in parts))
-        sure = [placement.sure(name) for name in placement.parts]
+        need = min(placement.copies, sum(bool(p.weight) and not p.is_leaving for p in parts))
+        bitmaps = [placement.reliable_shards(name) for name in placement.parts]
+        # `at_least[n]` is a bitmap of the shards that have at least n complete replicas.
         at_least = [(1 << SHARDS) - 1] + [0] * need
-        for whole in sure:
+        for bitmap in bitmaps:
             for count in range(need, 0, -1):
-                at_least[count] |= at_least[count - 1] & whole
+                at_least[count] |= at_least[count - 1] & bitmap
         return at_least[need] == (1 << SHARDS) - 1
 
     def view(self) -> ShardsView:
-        """The shards as users see them."""
+        """Return the public summary of the shards."""
         placement = self.placement
         placement.refresh()
-        whole = [copy for copy in self.copies.values() if copy.whole]
-        sizes = [copy.measure() for copy in whole]
+        complete = [replica for replica in self.copies.values() if replica.whole]
+        sizes = [replica.measure() for replica in complete]
         return ShardsView(
             copies=placement.copies if placement.parts else self.settings[0],
-            held=len(whole),
+            held=len(complete),
             entries=sum(entries for entries, _ in sizes),
             bytes=sum(size for _, size in sizes),
             lacking=placement.lacking().bit_count(),
-            moving=sum(not copy.whole or copy.gives_up for copy in self.copies.values()),
+            moving=sum(not replica.whole or replica.gives_up for replica in self.copies.values()),
         )
 
-    # Copies.
+    # Replicas.
 
-    def copy(self, number: int) -> Copy:
-        """The copy of a shard, a new one if there was none."""
-        if _checked(number) not in self.copies:
-            # Under a new name: it may not know the writes of one that was here before.
-            self._made += 1
-            self.copies[number] = Copy(Shard(f"{self._replica}{self._made}", self._clock))
-        return self.copies[number]
+    def copy(self, shard_id: int) -> Copy:
+        """Return the local replica of a shard, creating it if necessary."""
+        if _check_shard_id(shard_id) not in self.copies:
+            # Use a fresh replica ID, because the new replica may not know the writes of a dropped
+            # predecessor and must not reuse its dots.
+            self._replicas_created += 1
+            self.copies[shard_id] = Copy(
+                Shard(f"{self._replica}{self._replicas_created}", self._clock)
+            )
+        return self.copies[shard_id]
 
-    def changed(self, number: int, keys: Iterable[bytes]) -> None:
-        """Entries of a copy have changed."""
-        copy, head = self.copies[number], number.to_bytes(2, "big")
-        copy.version += 1
+    def mark_changed(self, shard_id: int, keys: Iterable[bytes]) -> None:
+        """Record that `keys` have changed in a replica, and persist them."""
+        replica, prefix = self.copies[shard_id], shard_id.to_bytes(2, "big")
+        replica.version += 1
         for key in (*keys, CONTEXT) if self._has_disk else ():
-            self._save(head + key, copy.shard.record(key))
+            self._save(prefix + key, replica.shard.record(key))
 
     def load(self, records: dict[bytes, bytes]) -> None:
-        """Take over the copies of an earlier run."""
+        """Restore the replicas persisted by a previous run."""
         found: dict[int, dict[bytes, bytes]] = {}
         for key, record in records.items():
             found.setdefault(int.from_bytes(key[:2], "big") % SHARDS, {})[key[2:]] = record
-        for number, entries in found.items():
-            copy = self.copy(number)
-            copy.was_whole = entries.pop(WHOLE_KEY, None) is not None
-            copy.shard.load(entries)
+        for shard_id, entries in found.items():
+            replica = self.copy(shard_id)
+            replica.was_complete = entries.pop(COMPLETE_MARKER_KEY, None) is not None
+            replica.shard.load(entries)
 
-    def _set_whole(self, number: int, *, whole: bool) -> None:
-        copy = self.copies[number]
-        copy.whole = whole
-        copy.was_whole |= whole
-        self._save(number.to_bytes(2, "big") + WHOLE_KEY, b"1" if whole else None)
+    def _set_complete(self, shard_id: int, *, complete: bool) -> None:
+        replica = self.copies[shard_id]
+        replica.whole = complete
+        replica.was_complete |= complete
+        self._save(shard_id.to_bytes(2, "big") + COMPLETE_MARKER_KEY, b"1" if complete else None)
 
-    def _drop(self, number: int) -> None:
-        copy, head = self.copies.pop(number), number.to_bytes(2, "big")
-        for key in copy.shard.all():
-            self._save(head + key, None)
-        for key in (CONTEXT, WHOLE_KEY):
-            self._save(head + key, None)
+    def _drop(self, shard_id: int) -> None:
+        replica, prefix = self.copies.pop(shard_id), shard_id.to_bytes(2, "big")
+        for key in replica.shard.all():
+            self._save(prefix + key, None)
+        for key in (CONTEXT, COMPLETE_MARKER_KEY):
+            self._save(prefix + key, None)
 
     # Rounds.
 
     def _begin_round(self, now: int) -> None:
-        """Ask others about all copies that are not as they should be."""
-        self._timers.set("shards", now + PAUSE, self._begin_round)
+        """Query other members about every replica that needs catch-up, repair or handoff."""
+        self._timers.set("shards", now + ROUND_INTERVAL_NS, self._begin_round)
         self.settle(now)
         if self._round is not None and now >= self._round.until:
             self._round = None
@@ -362,318 +393,381 @@ class Shards:
         if self._round is not None or self._is_moving or not self.placement.was_complete:
             return
         me = self._membership.me.name
-        if now >= self._tidy_at and me == min(self.placement.running, default=""):
-            self._tidy_at = now + TIDIED_AFTER
-            self.placement.forget_gone()
+        if now >= self._next_gc_at and me == min(self.placement.running, default=""):
+            self._next_gc_at = now + STATUS_GC_INTERVAL_NS
+            self.placement.collect_garbage()
         others = [name for name in self.placement.running if name != me]
         asked = self._to_ask(me, others, now)
         if not asked:
             return
-        versions = {number: self.copies[number].version for number in asked}
-        self._round = round_ = Round(asked, versions, now + 2 * PATIENCE)
+        versions = {shard_id: self.copies[shard_id].version for shard_id in asked}
+        self._round = round_ = Round(asked, versions, now + 2 * SHARD_RPC_TIMEOUT_NS)
         by_name: dict[str, list[int]] = {}
-        for number, names in asked.items():
-            round_.heard[number] = {}
+        for shard_id, names in asked.items():
+            round_.reports[shard_id] = {}
             for name in names:
-                by_name.setdefault(name, []).append(number)
-        round_.waits = len(by_name)
-        for name, numbers in by_name.items():
-            seen = [self.copies[number].shard.summary() for number in numbers]
-            heard = partial(self._heard, round_, name, numbers)
-            self.ask(name, [OFFER, numbers, seen], now + PATIENCE, heard, now)
+                by_name.setdefault(name, []).append(shard_id)
+        round_.pending_responses = len(by_name)
+        for name, shard_ids in by_name.items():
+            seen = [self.copies[shard_id].shard.summary() for shard_id in shard_ids]
+            on_response = partial(self._on_compare_response, round_, name, shard_ids)
+            self.send_request(
+                name,
+                [RoundRequest.COMPARE, shard_ids, seen],
+                now + SHARD_RPC_TIMEOUT_NS,
+                on_response,
+                now,
+            )
         if not by_name:
             self._end_round(round_, now)
 
     def _to_ask(self, me: str, others: list[str], now: int) -> dict[int, list[str]]:
-        """Whom to ask about which copies."""
+        """Return the members to query in this round, by shard."""
         placement, asked = self.placement, dict[int, list[str]]()
-        retries, situation = self._retries(now), self._situation(placement.missing())
+        retry_blocked = self._should_retry_blocked(now)
+        membership_key = self._membership_key(placement.missing())
         held = placement.held_by(me)
-        for number in bits(held):
-            copy = self.copy(number)
-            copy.since, copy.gives_up = copy.since or now, False
-            if copy.alone and others:
-                copy.alone = False
-                self._set_whole(number, whole=False)
-            until, earlier = copy.waits
-            if not copy.whole:
-                if (now >= until or earlier != situation) and (retries or not copy.is_blocked):
-                    asked[number] = others
-            elif copy.agreed != (copy.version, placement.table):
-                copy.compare_at = copy.compare_at or now + COMPARED_AFTER
-                if now >= copy.compare_at:
-                    asked[number] = [n for n in placement.holders(number) if n != me]
-        for number, copy in self.copies.items():
-            if not held >> number & 1:
-                copy.since, copy.gives_up, copy.alone = 0, True, False
-                holders = placement.holders(number)
-                if holders and all(placement.parts[n].whole >> number & 1 for n in holders):
-                    asked[number] = holders
+        for shard_id in bits(held):
+            replica = self.copy(shard_id)
+            replica.holder_since, replica.gives_up = replica.holder_since or now, False
+            if replica.completed_alone and others:
+                replica.completed_alone = False
+                self._set_complete(shard_id, complete=False)
+            deferred_until, deferred_for = replica.deferral
+            if not replica.whole:
+                is_due = now >= deferred_until or deferred_for != membership_key
+                if is_due and (retry_blocked or not replica.is_blocked):
+                    asked[shard_id] = others
+            elif replica.last_match != (replica.version, placement.table):
+                replica.compare_at = replica.compare_at or now + REPAIR_DELAY_NS
+                if now >= replica.compare_at:
+                    asked[shard_id] = [n for n in placement.holders(shard_id) if n != me]
+        for shard_id, replica in self.copies.items():
+            if not held >> shard_id & 1:
+                replica.holder_since, replica.gives_up, replica.completed_alone = 0, True, False
+                holders = placement.holders(shard_id)
+                if holders and all(placement.parts[n].whole >> shard_id & 1 for n in holders):
+                    asked[shard_id] = holders
         return asked
 
-    def _situation(self, missing: dict[str, Part]) -> bytes:
-        """Who runs, and who may come back with copies."""
+    def _membership_key(self, missing: dict[str, Part]) -> bytes:
+        """Return a key that identifies the live participants and the `missing` participants."""
         return self.placement.table + "\0".join(sorted(missing)).encode()
 
-    def _retries(self, now: int) -> bool:
-        """Whether to ask about blocked copies, too: when something has changed, and else ever more
-        seldom.
+    def _should_retry_blocked(self, now: int) -> bool:
+        """Return whether to retry blocked replicas in this round: immediately after a placement
+        change, and otherwise with exponential backoff.
         """
-        at, changes, pause = self._retry
+        at, changes, backoff = self._retry
         if changes != self.placement.changes:
-            pause = PAUSE
-        elif now < at and not self._leaves:
+            backoff = ROUND_INTERVAL_NS
+        elif now < at and not self._is_leaving:
             return False
-        self._retry = now + pause, self.placement.changes, min(2 * pause, LONGEST_PAUSE)
+        self._retry = (
+            now + backoff,
+            self.placement.changes,
+            min(2 * backoff, MAX_BLOCKED_BACKOFF_NS),
+        )
         return True
 
-    def ask(
+    def send_request(
         self,
         name: str,
-        what: list[Any],
-        until: int,
-        then: Callable[[list[Any] | None, int], None],
+        request: list[Any],
+        deadline: int,
+        on_response: Callable[[list[Any] | None, int], None],
         now: int,
         latest: int = 0,
     ) -> None:
-        """Call another member; `then` gets what it replies. See `Calls.call`."""
+        """Send `request` to member `name`. `on_response` receives the response, or None if it is
+        missing or malformed. See `Calls.call` for `latest`.
+        """
 
-        def replied(body: bytes | None, now: int) -> None:
+        def on_body(body: bytes | None, now: int) -> None:
             try:
-                then(None if body is None else _unpacked(body), now)
-            except MALFORMED:
+                on_response(None if body is None else _unpack_list(body), now)
+            except MALFORMED_ERRORS:
                 self._drops["malformed"] += 1
-                then(None, now)
+                on_response(None, now)
 
-        to = self.placement.running.get(name)
-        if to is None:
-            replied(None, now)
+        recipient = self.placement.running.get(name)
+        if recipient is None:
+            on_body(None, now)
         else:
-            self._calls.call(to, CALL, msgpack.packb(what), until, now, replied, latest)
+            self._calls.call(
+                recipient, SHARD_RPC_KIND, msgpack.packb(request), deadline, now, on_body, latest
+            )
 
-    def _heard(
-        self, round_: Round, name: str, numbers: list[int], said: list[Any] | None, now: int
+    def _on_compare_response(
+        self, round_: Round, name: str, shard_ids: list[int], response: list[Any] | None, now: int
     ) -> None:
-        """A member has answered an offer, or has not."""
-        if said is not None:
-            misses, table, states = said
-            round_.others_miss |= bool(misses) or table != self.placement.table
-            for number, state in zip(numbers, states, strict=True):
-                round_.heard[number][name] = State(*state)
-        round_.waits -= 1
-        if not round_.waits:
+        """Handle a member's response to a comparison request, or its timeout."""
+        if response is not None:
+            has_missing, table, states = response
+            round_.has_missing_members |= bool(has_missing) or table != self.placement.table
+            for shard_id, report in zip(shard_ids, states, strict=True):
+                round_.reports[shard_id][name] = ReplicaReport(*report)
+        round_.pending_responses -= 1
+        if not round_.pending_responses:
             self._end_round(round_, now)
 
     def _end_round(self, round_: Round, now: int) -> None:
-        """Draw the conclusions, and begin to move what is lacking."""
+        """Update each replica from the responses, and start transferring the missing data."""
         self._round = None
         self.placement.refresh()
         missing, left_behind = self.placement.missing(), self.placement.left_behind()
         me = self._membership.me.name
-        held, before = self.placement.held_by(me), self._part().whole
-        for number, names in round_.asked.items():
-            copy, heard = self.copies.get(number), round_.heard[number]
-            if copy is None:
+        held, before = self.placement.held_by(me), self._status().whole
+        for shard_id, names in round_.asked.items():
+            replica, reports = self.copies.get(shard_id), round_.reports[shard_id]
+            if replica is None:
                 continue
-            answered = len(heard) == len(names)
-            has_all = not any(state.said & HAS_MORE for state in heard.values())
-            copy.is_blocked = has_all and (bool(missing) or round_.others_miss)
-            if not held >> number & 1:
-                self._give_up(number, copy, round_, names)
-            elif copy.whole:
-                self._compared(copy, round_.versions[number], heard, answered, bool(missing))
+            all_responded = len(reports) == len(names)
+            has_all = not any(report.flags & HAS_MORE for report in reports.values())
+            replica.is_blocked = has_all and (bool(missing) or round_.has_missing_members)
+            if not held >> shard_id & 1:
+                self._drop_if_handed_off(shard_id, replica, round_, names)
+            elif replica.whole:
+                self._finish_comparison(
+                    replica, round_.versions[shard_id], reports, all_responded, bool(missing)
+                )
             else:
-                is_new = not missing and not round_.others_miss and self._shared.readiness.ready
-                is_new = is_new and not left_behind >> number & 1
-                self._complete(number, copy, heard, answered, is_new, missing, now)
-            for name, state in heard.items():
-                if copy.whole and state.said & HAS_MORE:
-                    self._moves.append(Move(name, number, None))
-                if state.said & WHOLE and not state.said & HAS_ALL:
-                    self._moves.append(Move(name, number, state.seen))
-        if self._part().whole != before:
+                may_bootstrap = (
+                    not missing and not round_.has_missing_members and self._shared.readiness.ready
+                )
+                may_bootstrap = may_bootstrap and not left_behind >> shard_id & 1
+                self._catch_up(
+                    shard_id, replica, reports, all_responded, may_bootstrap, missing, now
+                )
+            for name, report in reports.items():
+                if replica.whole and report.flags & HAS_MORE:
+                    self._moves.append(Move(name, shard_id, None))
+                if report.flags & COMPLETE and not report.flags & HAS_ALL:
+                    self._moves.append(Move(name, shard_id, report.seen))
+        if self._status().whole != before:
             self._publish()
-        if self._left is not None and not self.copies:
-            self._over(now)
-        self._move(now)
+        if self._on_handed_off is not None and not self.copies:
+            self._finish_handoff(now)
+        self._send_next_transfer(now)
 
-    def _complete(
+    def _catch_up(
         self,
-        number: int,
-        copy: Copy,
-        heard: dict[str, State],
-        answered: bool,
-        is_new: bool,
+        shard_id: int,
+        replica: Copy,
+        reports: dict[str, ReplicaReport],
+        all_responded: bool,
+        may_bootstrap: bool,
         missing: dict[str, Part],
         now: int,
     ) -> None:
-        """Let a copy become whole, or fetch what it lacks, from a whole one first."""
-        lacking = [name for name, state in heard.items() if state.said & HAS_MORE]
-        whole = [name for name, state in heard.items() if state.said & WHOLE]
-        sources = [name for name in whole if name in lacking]
+        """Mark a replica as complete, or queue fetches of its missing data.
+
+        A complete replica is the preferred source. `may_bootstrap` allows completion even if no
+        complete replica exists anywhere.
+        """
+        with_more = [name for name, report in reports.items() if report.flags & HAS_MORE]
+        complete = [name for name, report in reports.items() if report.flags & COMPLETE]
+        sources = [name for name in complete if name in with_more]
         if sources:
-            there = sum(bool(state.said & (WHOLE | WAS_WHOLE)) for state in heard.values())
-            there += copy.was_whole + sum(part.whole >> number & 1 for part in missing.values())
-            wait = self._move_after if there >= self.placement.copies else SOON
-            if any(part.leaves for part in self.placement.parts.values()):
-                wait = 0
-            copy.waits = copy.since + wait, self._situation(missing)
-            if now >= copy.waits[0]:
-                self._moves.append(Move(min(sources), number, None))
-        elif lacking:
-            self._moves.extend(Move(name, number, None) for name in lacking)
-        elif answered and (whole or is_new):
-            copy.alone = not heard
-            self._set_whole(number, whole=True)
+            # Count the replicas that exist or may return. If there are enough, there is no hurry.
+            replica_count = sum(
+                bool(report.flags & (COMPLETE | WAS_COMPLETE)) for report in reports.values()
+            )
+            replica_count += replica.was_complete + sum(
+                status.whole >> shard_id & 1 for status in missing.values()
+            )
+            delay = (
+                self._move_after if replica_count >= self.placement.copies else RECOVERY_DELAY_NS
+            )
+            if any(status.is_leaving for status in self.placement.parts.values()):
+                delay = 0
+            replica.deferral = replica.holder_since + delay, self._membership_key(missing)
+            if now >= replica.deferral[0]:
+                self._moves.append(Move(min(sources), shard_id, None))
+        elif with_more:
+            self._moves.extend(Move(name, shard_id, None) for name in with_more)
+        elif all_responded and (complete or may_bootstrap):
+            replica.completed_alone = not reports
+            self._set_complete(shard_id, complete=True)
 
-    def _give_up(self, number: int, copy: Copy, round_: Round, names: list[str]) -> None:
-        """Drop a copy if all holders have all of it, and keep it."""
-        heard = round_.heard[number].values()
-        has_all = len(heard) == len(names) and all(
-            state.said & WHOLE and state.said & HAS_ALL and not state.said & GIVES_UP
-            for state in heard
-        )
-        is_same = copy.version == round_.versions[number]
-        if has_all and is_same and names == self.placement.holders(number):
-            self._drop(number)
-
-    def _compared(
-        self, copy: Copy, version: int, heard: dict[str, State], answered: bool, misses: bool
+    def _drop_if_handed_off(
+        self, shard_id: int, replica: Copy, round_: Round, names: list[str]
     ) -> None:
-        """Whole copies were compared."""
-        copy.compare_at = 0
-        same = WHOLE | HAS_ALL
-        if answered and all(
-            state.said & same == same and not state.said & HAS_MORE for state in heard.values()
+        """Drop a replica once every holder has all its data and is not handing off the shard."""
+        reports = round_.reports[shard_id].values()
+        has_all = len(reports) == len(names) and all(
+            report.flags & COMPLETE and report.flags & HAS_ALL and not report.flags & HANDING_OFF
+            for report in reports
+        )
+        is_same = replica.version == round_.versions[shard_id]
+        if has_all and is_same and names == self.placement.holders(shard_id):
+            self._drop(shard_id)
+
+    def _finish_comparison(
+        self,
+        replica: Copy,
+        version: int,
+        reports: dict[str, ReplicaReport],
+        all_responded: bool,
+        has_missing: bool,
+    ) -> None:
+        """Record whether all complete replicas matched, and if so, collect tombstones."""
+        replica.compare_at = 0
+        same = COMPLETE | HAS_ALL
+        if all_responded and all(
+            report.flags & same == same and not report.flags & HAS_MORE
+            for report in reports.values()
         ):
-            copy.agreed = version, self.placement.table
-            if not misses and copy.version == version:
-                self._tidy(copy)
+            replica.last_match = version, self.placement.table
+            if not has_missing and replica.version == version:
+                self._purge(replica)
 
-    def _tidy(self, copy: Copy) -> None:
-        """Drop what is left of entries that are gone."""
-        number = next(number for number, each in self.copies.items() if each is copy)
-        gone = copy.shard.tidy(self._clock.wall() - KEEP)
+    def _purge(self, replica: Copy) -> None:
+        """Purge old tombstones and expired entries from `replica`."""
+        shard_id = next(shard_id for shard_id, each in self.copies.items() if each is replica)
+        gone = replica.shard.tidy(self._clock.wall() - KEEP)
         for key in gone:
-            self._save(number.to_bytes(2, "big") + key, None)
+            self._save(shard_id.to_bytes(2, "big") + key, None)
 
-    # Moving.
+    # Transfers.
 
-    def _move(self, now: int) -> None:
-        """Move a part of what is lacking, and go on when that is done."""
+    def _send_next_transfer(self, now: int) -> None:
+        """Send the next transfer, combining queued moves with the same member and direction."""
         if not self._moves:
             self._is_moving = False
             return
-        self._is_moving, self._moves_until = True, now + 2 * self._patience
-        name, _, gets = self._moves[0]
-        some = list[Move]()
-        while self._moves and len(some) < MOVED_SHARDS:
+        self._is_moving, self._moves_until = True, now + 2 * self._transfer_timeout
+        name, _, first_context = self._moves[0]
+        batch = list[Move]()
+        while self._moves and len(batch) < MAX_TRANSFER_SHARDS:
             move = self._moves[0]
-            if move.name != name or (move.seen is None) != (gets is None):
+            if move.name != name or (move.seen is None) != (first_context is None):
                 break
-            some.append(self._moves.popleft())
-        some = [move for move in some if move.shard in self.copies]
-        numbers = [move.shard for move in some]
-        if gets is None:
-            seen = [self.copies[number].shard.summary() for number in numbers]
-            self.ask(name, [FETCH, numbers, seen], now + self._patience, self._fetched, now)
+            batch.append(self._moves.popleft())
+        batch = [move for move in batch if move.shard in self.copies]
+        shard_ids = [move.shard for move in batch]
+        if first_context is None:
+            seen = [self.copies[shard_id].shard.summary() for shard_id in shard_ids]
+            self.send_request(
+                name,
+                [RoundRequest.FETCH, shard_ids, seen],
+                now + self._transfer_timeout,
+                self._on_fetch_response,
+                now,
+            )
             return
-        told, size = list[Any](), 0
-        for move in some:
+        payload, size = list[Any](), 0
+        for move in batch:
             if size > MOVED_BYTES:
                 self._moves.appendleft(move)
                 continue
             data = self.copies[move.shard].shard.lacking(seen_in(move.seen or b""))
-            told.append([move.shard, data])
+            payload.append([move.shard, data])
             size += len(data)
-        self.ask(name, [TAKE, told], now + self._patience, self._moved, now)
+        self.send_request(
+            name,
+            [RoundRequest.PUSH, payload],
+            now + self._transfer_timeout,
+            self._on_transfer_response,
+            now,
+        )
 
-    def _fetched(self, said: list[Any] | None, now: int) -> None:
-        for number, data in said or ():
-            self._take(number, data)
-        self._moved(said, now)
+    def _on_fetch_response(self, response: list[Any] | None, now: int) -> None:
+        for shard_id, data in response or ():
+            self._take(shard_id, data)
+        self._on_transfer_response(response, now)
 
-    def _moved(self, said: list[Any] | None, now: int) -> None:
-        """Go on. When all is done, the next round comes at once, unless somebody was silent.
+    def _on_transfer_response(self, response: list[Any] | None, now: int) -> None:
+        """Continue with the next transfer. After the last, start a new round unless it timed out.
 
-        Who was silent may have had too little time, as for large values.
+        The timeout grows after each failure, because large values may simply need more time.
         """
-        self._patience = PATIENCE if said is not None else min(2 * self._patience, 8 * PATIENCE)
-        self._move(now)
-        if not self._is_moving and said is not None:
+        if response is None:
+            self._transfer_timeout = min(2 * self._transfer_timeout, 8 * SHARD_RPC_TIMEOUT_NS)
+        else:
+            self._transfer_timeout = SHARD_RPC_TIMEOUT_NS
+        self._send_next_transfer(now)
+        if not self._is_moving and response is not None:
             self._timers.set("shards", now + 1, self._begin_round)
 
-    def _take(self, number: int, data: bytes) -> None:
-        if self.placement.held_by(self._membership.me.name) >> number & 1 or number in self.copies:
-            shard = self.copy(number).shard
+    def _take(self, shard_id: int, data: bytes) -> None:
+        is_holder = self.placement.held_by(self._membership.me.name) >> shard_id & 1
+        if is_holder or shard_id in self.copies:
+            shard = self.copy(shard_id).shard
             before = shard.summary()
             keys = shard.take(data)
             if keys or shard.summary() != before:
-                self.changed(number, keys)
+                self.mark_changed(shard_id, keys)
 
-    # Calls of others.
+    # Request handlers.
 
-    def _on_call(self, caller: Claim, body: bytes, until: int, answer: Answer, now: int) -> None:
+    def _on_request(
+        self, caller: Claim, body: bytes, deadline: int, respond: Answer, now: int
+    ) -> None:
         try:
-            what, *rest = _unpacked(body)
-            match what:
-                case 1:
-                    said = self._offered(*rest)
-                case 2:
-                    said = self._wanted(*rest)
-                case 3:
-                    for number, data in rest[0]:
-                        self._take(_checked(number), data)
-                    said = []
+            request_type, *arguments = _unpack_list(body)
+            match request_type:
+                case RoundRequest.COMPARE:
+                    response = self._serve_compare(*arguments)
+                case RoundRequest.FETCH:
+                    response = self._serve_fetch(*arguments)
+                case RoundRequest.PUSH:
+                    for shard_id, data in arguments[0]:
+                        self._take(_check_shard_id(shard_id), data)
+                    response = []
                 case _:
-                    self.requests[what](caller, rest, until, answer, now)
+                    self.requests[request_type](caller, arguments, deadline, respond, now)
                     return
-        except MALFORMED:
+        except MALFORMED_ERRORS:
             self._drops["malformed"] += 1
             return
-        answer(msgpack.packb(said), now)
+        respond(msgpack.packb(response), now)
 
-    def _offered(self, numbers: list[int], seen: list[bytes]) -> list[Any]:
-        """Compare our copies with those of the caller."""
+    def _serve_compare(self, shard_ids: list[int], seen: list[bytes]) -> list[Any]:
+        """Compare the local replicas with the requester's causal contexts."""
         self.placement.refresh()
         states = [
-            self._state(self.copies.get(_checked(number)), seen_there)
-            for number, seen_there in zip(numbers, seen, strict=True)
+            self._report(self.copies.get(_check_shard_id(shard_id)), context)
+            for shard_id, context in zip(shard_ids, seen, strict=True)
         ]
         return [bool(self.placement.missing()), self.placement.table, states]
 
-    def _state(self, copy: Copy | None, seen: bytes) -> State:
-        if copy is None:
-            return State(HAS_ALL if not seen_in(seen) else 0, b"")
-        theirs, shard = seen_in(seen), copy.shard
-        has_all = shard.has(theirs)
-        said = WHOLE * copy.whole | WAS_WHOLE * copy.was_whole | GIVES_UP * copy.gives_up
-        said |= HAS_ALL * has_all | HAS_MORE * (not shard.is_seen_by(theirs))
-        return State(said, b"" if has_all else shard.summary())
+    def _report(self, replica: Copy | None, seen: bytes) -> ReplicaReport:
+        if replica is None:
+            return ReplicaReport(HAS_ALL if not seen_in(seen) else 0, b"")
+        remote_context, shard = seen_in(seen), replica.shard
+        has_all = shard.has(remote_context)
+        flags = (
+            COMPLETE * replica.whole
+            | WAS_COMPLETE * replica.was_complete
+            | HANDING_OFF * replica.gives_up
+        )
+        flags |= HAS_ALL * has_all | HAS_MORE * (not shard.is_seen_by(remote_context))
+        return ReplicaReport(flags, b"" if has_all else shard.summary())
 
-    def _wanted(self, numbers: list[int], seen: list[bytes]) -> list[Any]:
-        """What the caller lacks, as far as it goes with one call."""
+    def _serve_fetch(self, shard_ids: list[int], seen: list[bytes]) -> list[Any]:
+        """Return the data that the requester is missing, up to the size limit of a transfer."""
         found, size = list[Any](), 0
-        for number, seen_there in zip(numbers, seen, strict=True):
-            copy = self.copies.get(_checked(number))
-            if copy is not None and size <= MOVED_BYTES:
-                found.append([number, copy.shard.lacking(seen_in(seen_there))])
+        for shard_id, context in zip(shard_ids, seen, strict=True):
+            replica = self.copies.get(_check_shard_id(shard_id))
+            if replica is not None and size <= MOVED_BYTES:
+                found.append([shard_id, replica.shard.lacking(seen_in(context))])
                 size += len(found[-1][1])
         return found
 
     def check(self) -> None:
-        """Assert what always holds."""
-        assert all(0 <= number < SHARDS for number in self.copies)
+        """Assert the component's invariants."""
+        assert all(0 <= shard_id < SHARDS for shard_id in self.copies)
 
 
-def _unpacked(body: bytes) -> list[Any]:
+def _unpack_list(body: bytes) -> list[Any]:
     found = msgpack.unpackb(body)
     if type(found) is not list:
         raise ValueError
     return found
 
 
-def _checked(number: Any) -> int:
-    if type(number) is not int or not 0 <= number < SHARDS:
+def _check_shard_id(shard_id: Any) -> int:
+    if type(shard_id) is not int or not 0 <= shard_id < SHARDS:
         raise ValueError
-    return number
+    return shard_id

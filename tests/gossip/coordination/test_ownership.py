@@ -1,4 +1,4 @@
-"""Ownership: all agree, loads are even, and only what has to move does."""
+"""Tests for rendezvous hashing: agreement, even load, and minimal movement of keys."""
 
 from collections import Counter
 
@@ -17,32 +17,32 @@ from tests.gossip.conversation import where as address_of
 KEYS = [f"key {number}" for number in range(4000)]
 
 
-def table(*names, me="me", tags=None):
+def ownership_among(*names, me="me", tags=None):
     tags = tags or {}
-    pairs = {name: tuple(sorted(held.items())) for name, held in tags.items()}
-    mine = claim(me, tags=pairs.get(me, ()))
-    members = table_of(mine, identity(me), Timing.lan(), Timers())
+    pairs = {name: tuple(sorted(member_tags.items())) for name, member_tags in tags.items()}
+    own_claim = claim(me, tags=pairs.get(me, ()))
+    members = table_of(own_claim, identity(me), Timing.lan(), Timers())
     for name in names:
         members.apply(claim(name, address=address_of(name), tags=pairs.get(name, ())), 0)
     return Ownership(members)
 
 
-def test_all_members_agree_whatever_the_order_in_which_they_heard_of_each_other():
-    some, others = table("a", "b", "c"), table("c", "me", "b", me="a")
-    assert [some.owner(key) for key in KEYS] == [others.owner(key) for key in KEYS]
-    assert [some.owners(key, 3) for key in KEYS] == [others.owners(key, 3) for key in KEYS]
+def test_members_agree_regardless_of_join_order():
+    first, second = ownership_among("a", "b", "c"), ownership_among("c", "me", "b", me="a")
+    assert [first.owner(key) for key in KEYS] == [second.owner(key) for key in KEYS]
+    assert [first.owners(key, 3) for key in KEYS] == [second.owners(key, 3) for key in KEYS]
 
 
-def test_a_new_member_takes_its_share_of_the_keys_and_no_others_move():
-    before, after = table("a", "b", "c"), table("a", "b", "c", "d")
+def test_new_member_takes_its_share_and_no_other_keys_move():
+    before, after = ownership_among("a", "b", "c"), ownership_among("a", "b", "c", "d")
     moved = [after.owner(key) for key in KEYS if before.owner(key) != after.owner(key)]
     assert set(moved) == {"d"}
     assert len(KEYS) / 5 * 0.8 < len(moved) < len(KEYS) / 5 * 1.2
 
 
 @given(st.lists(st.sampled_from("abcdefg"), unique=True), st.integers(1, 9), st.text())
-def test_the_first_of_several_owners_is_the_owner_and_no_member_comes_twice(names, number, key):
-    ownership = table(*names)
+def test_owners_are_distinct_and_start_with_primary_owner(names, number, key):
+    ownership = ownership_among(*names)
     owners = ownership.owners(key, number)
     assert owners[0] == ownership.owner(key)
     assert len(owners) == len(set(owners)) == min(number, len(names) + 1)
@@ -50,7 +50,7 @@ def test_the_first_of_several_owners_is_the_owner_and_no_member_comes_twice(name
 
 
 def test_members_own_keys_in_proportion_to_their_weights():
-    ownership = table(
+    ownership = ownership_among(
         "a", "b", "c", tags={"a": {"cpus": "4"}, "b": {"cpus": "1"}, "c": {"cpus": "?"}}
     )
     owned = Counter(ownership.owner(key, Choice(weights="cpus")) for key in KEYS)
@@ -58,25 +58,29 @@ def test_members_own_keys_in_proportion_to_their_weights():
     assert 3.5 < owned["a"] / owned["b"] < 4.6
 
 
-def test_owners_are_in_different_zones_as_long_as_there_are_any():
+def test_owners_are_spread_across_zones():
     zones = {"a": "x", "b": "x", "c": "x", "d": "y", "me": "z"}
-    ownership = table("a", "b", "c", "d", tags={name: {"zone": z} for name, z in zones.items()})
+    ownership = ownership_among(
+        "a", "b", "c", "d", tags={name: {"zone": z} for name, z in zones.items()}
+    )
     for key in KEYS[:200]:
         owners = ownership.owners(key, 5, Choice(zones="zone"))
         assert {zones[name] for name in owners[:3]} == {"x", "y", "z"}
         assert owners[0] == ownership.owner(key)
 
 
-def test_only_the_selected_members_own_keys():
-    ownership = table("a", "b", "c", tags={"a": {"role": "worker"}, "b": {"role": "worker"}})
+def test_only_selected_members_own_keys():
+    ownership = ownership_among(
+        "a", "b", "c", tags={"a": {"role": "worker"}, "b": {"role": "worker"}}
+    )
     workers = Choice(where(tags={"role": "worker"}))
     assert {ownership.owner(key, workers) for key in KEYS} == {"a", "b"}
     assert ownership.owner("key", Choice(where(names=["nobody"]))) is None
     assert ownership.owners("key", 2, Choice(where(names=["nobody"]))) == []
 
 
-def test_keys_of_other_types_are_told_apart():
-    ownership = table("a", "b", "c", "d", "e", "f")
+def test_keys_of_different_types_hash_differently():
+    ownership = ownership_among("a", "b", "c", "d", "e", "f")
     owners = [[ownership.owner((kind(n), "x")) for n in range(50)] for kind in (int, float, str)]
     assert owners[0] != owners[1] != owners[2]
     with pytest.raises(TypeError, match="cannot be carried"):

@@ -1,4 +1,4 @@
-"""Presence: entries that vanish with their member, and come back with it."""
+"""Tests that presence entries disappear and reappear with their member."""
 
 import pytest
 
@@ -17,12 +17,12 @@ def entries(sim, topic="lobby"):
 
 @pytest.fixture
 def sim():
-    made = Simulation(nodes=4, seed=5)
-    made.run_until(Simulation.converged, timeout=60)
-    return made
+    simulation = Simulation(nodes=4, seed=5)
+    simulation.run_until(Simulation.converged, timeout=60)
+    return simulation
 
 
-def test_all_members_see_an_entry_until_it_is_removed_as_often_as_it_was_added(sim):
+def test_entry_is_visible_until_removed_as_often_as_added(sim):
     for name in ("n1", "n1", "n2"):
         presences(sim, name).add("lobby", "ann", {"from": name})
     presences(sim, "n2").add("lobby", 1)
@@ -31,29 +31,31 @@ def test_all_members_see_an_entry_until_it_is_removed_as_often_as_it_was_added(s
     assert [held[1:] for held in presences(sim, "n3").held("lobby")].count(
         ("n1", "ann", {"from": "n1"})
     ) == 2
-    for at in ("n1", "n3", "n0"):  # an own one, and those of others
+    # First n1 removes its own entry, and then n3 and n0 remove entries of other members.
+    for at in ("n1", "n3", "n0"):
         assert entries(sim) == [[1, "ann"]] * 4
         presences(sim, at).remove("lobby", "ann")
         sim.run(1)
     assert entries(sim) == [[1]] * 4
     with pytest.raises(KeyError, match="ann"):
         presences(sim, "n1").remove("lobby", "ann")
-    assert not presences(sim, "n0").has("lobby", True)  # which Python holds for equal to 1
+    # True is a distinct entry, although Python considers it equal to 1.
+    assert not presences(sim, "n0").has("lobby", True)
     assert not presences(sim, "n0").has("lobby", {"no": "element"})
 
 
-def test_entries_vanish_with_a_crash_and_a_restarted_process_begins_with_none(sim):
+def test_entries_disappear_on_crash_and_stay_gone_after_restart(sim):
     presences(sim, "n1").add("lobby", "ann")
     sim.run(1)
     sim["n1"].crash()
-    took = sim.run_until(lambda s: entries(s) == [[]] * 3, timeout=5)
-    assert took < 5
+    elapsed = sim.run_until(lambda s: entries(s) == [[]] * 3, timeout=5)
+    assert elapsed < 5
     sim["n1"].restart()
     sim.run_until(Simulation.converged, timeout=60)
     assert entries(sim) == [[]] * 4
 
 
-def test_entries_vanish_at_once_when_their_member_leaves(sim):
+def test_entries_disappear_immediately_on_leave(sim):
     presences(sim, "n1").add("lobby", "ann")
     sim.run(1)
     sim["n1"].leave()
@@ -61,7 +63,7 @@ def test_entries_vanish_at_once_when_their_member_leaves(sim):
     assert entries(sim) == [[]] * 3
 
 
-def test_each_side_of_a_partition_has_its_own_entries_until_it_heals(sim):
+def test_partition_hides_entries_of_other_side_until_healed(sim):
     for name in ("n1", "n2"):
         presences(sim, name).add("lobby", name)
     sim.partition({"n0", "n1"}, {"n2", "n3"})
@@ -71,7 +73,7 @@ def test_each_side_of_a_partition_has_its_own_entries_until_it_heals(sim):
     sim.run_until(lambda s: entries(s) == [["n1", "n2"]] * 4, timeout=60)
 
 
-def test_what_is_left_of_ended_boots_is_deleted_everywhere(sim):
+def test_entries_of_exited_processes_are_garbage_collected(sim):
     for number in range(300):
         presences(sim, "n1").add("lobby", number)
     sim.run(1)
@@ -85,16 +87,17 @@ def test_what_is_left_of_ended_boots_is_deleted_everywhere(sim):
     assert len({node.digest() for node in sim.nodes}) == 1
 
 
-def test_a_member_that_was_forgotten_writes_its_entries_again(sim):
+def test_member_restores_its_garbage_collected_entries(sim):
     presences(sim, "n1").add("lobby", "ann")
     sim.run(1)
     store = sim["n0"]._peer().store
-    store.remove([key for key in store.entries if b"present" in key])  # as after a long absence
+    # Simulate the garbage collection that follows a long absence.
+    store.remove([key for key in store.entries if b"present" in key])
     sim.run(1)
     assert entries(sim) == [["ann"]] * 4
 
 
-def test_an_interrupt_in_the_middle_leaves_nothing_wrong(sim, monkeypatch):
+def test_interrupted_refresh_leaves_indexes_consistent(sim, monkeypatch):
     presence = presences(sim, "n0")
     presence.add("lobby", "ann")
     show = presence._show
@@ -111,7 +114,7 @@ def test_an_interrupt_in_the_middle_leaves_nothing_wrong(sim, monkeypatch):
     assert len(list(presence.held("lobby"))) == 1
 
 
-def test_a_member_that_cannot_delete_stale_entries_does_not_spin():
+def test_blocked_garbage_collection_does_not_spin():
     sim = Simulation(nodes=3, seed=5)
     sim.run(5.0)
     sim["n1"].arrive("lobby", "ann")
@@ -119,7 +122,8 @@ def test_a_member_that_cannot_delete_stale_entries_does_not_spin():
     sim["n1"].crash()
     sim["n1"].restart()
     for name in ("n0", "n1", "n2"):
-        sim[name]._peer()._maps.leaves = True  # as during a long handover
+        # Block background writes, as a long handoff does.
+        sim[name]._peer()._maps.leaves = True
     sim.run(150.0)
     sim.check()
     assert sim["n0"].present("lobby") == []

@@ -1,20 +1,20 @@
-"""Names of leaderships and topics of presence that nobody uses any more are forgotten."""
+"""Tests that unused election names and presence topics are garbage-collected."""
 
 from coterie.gossip.cluster_clock import EVEN_FOR
-from coterie.gossip.coordination.elections import REMEMBERED
+from coterie.gossip.coordination.elections import LAST_TERM_TTL_S
 from tests.gossip.conversation import SECOND, Conversation
 
-NAMES = 40
+NAME_COUNT = 40
 
 
-def test_names_that_nobody_uses_cost_no_work_and_after_30_days_no_memory():
+def test_unused_names_cost_no_work_and_no_memory_after_30_days():
     talk = Conversation()
     peers = talk.cluster(2)
     talk.run(30)
     before = sum(talk.woken.values())
     talk.run(60)
     idle = sum(talk.woken.values()) - before
-    for number in range(NAMES):
+    for number in range(NAME_COUNT):
         for peer in peers:
             peer.presences.add(f"topic {number}", "entry")
         candidacy = peers[0].elections.stand(f"task {number}", talk.now, notify=lambda: None)
@@ -27,11 +27,12 @@ def test_names_that_nobody_uses_cost_no_work_and_after_30_days_no_memory():
         presences, store = peer.presences, peer.store
         tables = presences._topics, presences._followers, presences._held, store.log, store.removals
         assert not any(tables)
-        assert len(peer.store.entries) == NAMES  # the last terms
+        # Only the last term of each election remains.
+        assert len(peer.store.entries) == NAME_COUNT
     before = sum(talk.woken.values())
     talk.run(60)
-    assert sum(talk.woken.values()) - before < idle + NAMES // 4
+    assert sum(talk.woken.values()) - before < idle + NAME_COUNT // 4
     talk.run(EVEN_FOR / SECOND)
-    talk.ahead.update({peer.name: round(REMEMBERED * SECOND) for peer in peers})
+    talk.ahead.update({peer.name: round(LAST_TERM_TTL_S * SECOND) for peer in peers})
     talk.run(EVEN_FOR / SECOND + 120)
     assert [len(peer.store.entries) for peer in peers] == [0, 0]

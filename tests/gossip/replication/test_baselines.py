@@ -1,11 +1,11 @@
-"""Contexts stay short, however many boots have written."""
+"""Tests that baselines keep causal contexts short, however many processes have written."""
 
 import pytest
 
 from coterie.sim import Simulation
 
-SHORT = 300
-"""The most bytes of context in each message of five members."""
+MAX_CONTEXT_BYTES = 300
+"""Maximum size of the causal context in a message, for a cluster of five members."""
 
 
 def stores(sim):
@@ -22,12 +22,12 @@ def restart_and_write(sim, name, *, lose_disk=False):
 
 
 @pytest.mark.parametrize("lose_disk", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_a_context_is_as_short_after_many_boots_as_before(lose_disk):
+def test_context_stays_short_after_many_restarts(lose_disk):
     sim = Simulation(nodes=5, seed=3)
     sim.run(10.0)
     for boot in range(50):
         restart_and_write(sim, f"n{boot % 5}", lose_disk=lose_disk)
-        assert max(len(store.summary()) for store in stores(sim)) <= SHORT
+        assert max(len(store.summary()) for store in stores(sim)) <= MAX_CONTEXT_BYTES
     sim.run_until(lambda sim: sim.converged(), timeout=30.0)
     assert [sim[f"n{at}"].counter("boots").value for at in range(5)] == [50] * 5
     (baseline,) = {store.context.baseline.id for store in stores(sim)}
@@ -37,28 +37,28 @@ def test_a_context_is_as_short_after_many_boots_as_before(lose_disk):
     sim.check()
 
 
-def test_both_sides_of_a_partition_make_baselines():
+def test_baselines_diverge_in_partition_and_converge_after_healing():
     sim = Simulation(nodes=6, seed=5)
     sim.run(10.0)
     sim.partition({"n0", "n1", "n2"}, {"n3", "n4", "n5"})
     for boot in range(20):
         restart_and_write(sim, f"n{boot % 2}")
         restart_and_write(sim, f"n{3 + boot % 2}")
-    here, there = (sim[name]._peer().store.context.baseline for name in ("n0", "n3"))
-    assert here.vector
-    assert there.vector
-    assert here.id != there.id
+    left, right = (sim[name]._peer().store.context.baseline for name in ("n0", "n3"))
+    assert left.vector
+    assert right.vector
+    assert left.id != right.id
     sim.heal()
     sim.run_until(lambda sim: sim.converged(), timeout=60.0)
     assert sim["n5"].counter("boots").value == 40
     for boot in range(8):
         restart_and_write(sim, f"n{boot % 6}")
     assert len({store.context.baseline.id for store in stores(sim)}) == 1
-    assert max(len(store.summary()) for store in stores(sim)) <= SHORT
+    assert max(len(store.summary()) for store in stores(sim)) <= MAX_CONTEXT_BYTES
     sim.check()
 
 
-def test_a_newcomer_reads_what_stands_on_a_baseline():
+def test_new_member_decodes_messages_relative_to_baseline():
     sim = Simulation(nodes=3, seed=7)
     sim.run(10.0)
     for boot in range(30):

@@ -1,4 +1,4 @@
-"""Members let entries with a time to live end by themselves, whatever their clocks say."""
+"""Tests that each member expires entries independently, even when clocks are wrong."""
 
 from itertools import pairwise
 
@@ -12,24 +12,24 @@ from coterie.gossip.replication.range_sync_client import RANGE_KEYS
 from tests.gossip.conversation import SECOND, WALL, Conversation, where
 
 
-def joined(talk, *ahead):
-    """Members whose clocks are so many seconds ahead."""
+def form_cluster(talk, *offsets_s):
+    """Form a cluster with a member for each clock offset in `offsets_s`."""
     peers = [
-        talk.peer(f"n{i}", join=[where("n0")] if i else (), wall=WALL + each * SECOND)
-        for i, each in enumerate(ahead)
+        talk.peer(f"n{i}", join=[where("n0")] if i else (), wall=WALL + offset * SECOND)
+        for i, offset in enumerate(offsets_s)
     ]
     talk.until(talk.settled, 30)
     talk.run(15)
     return peers
 
 
-def held(peers):
+def entry_counts(peers):
     return [len(peer.store.entries) for peer in peers]
 
 
-def test_every_member_drops_an_entry_without_a_datagram_more():
+def test_expiry_drops_entries_without_extra_datagrams():
     talk = Conversation()
-    peers = joined(talk, 0, 0, 0)
+    peers = form_cluster(talk, 0, 0, 0)
     talk.run(20)
     before = talk.sent
     talk.run(20)
@@ -40,28 +40,28 @@ def test_every_member_drops_an_entry_without_a_datagram_more():
     assert [len(peer.map("sessions")) for peer in peers] == [100] * 3
     before = talk.sent
     talk.run(20)
-    assert held(peers) == [0, 0, 0]
+    assert entry_counts(peers) == [0, 0, 0]
     assert not any(peer.store.log or peer.store.ended or peer.names() for peer in peers)
     assert talk.sent - before <= idle + 3
 
 
-def test_all_readers_are_told_when_it_ends():
+def test_expiry_notifies_subscribers_on_every_member():
     talk = Conversation()
-    peers = joined(talk, 0, 0)
+    peers = form_cluster(talk, 0, 0)
     peers[0].map("m").put("k", 1, ttl=5)
     talk.run(4.9)
-    told = []
+    notifications = []
     for peer in peers:
-        peer.store.on_change = told.append
+        peer.store.on_change = notifications.append
     talk.run(0.05)
-    assert told == []
+    assert notifications == []
     talk.run(0.2)
-    assert len(told) == 2
+    assert len(notifications) == 2
 
 
-def test_many_that_end_at_once_go_in_steps():
+def test_simultaneous_expiries_are_processed_in_slices():
     talk = Conversation()
-    (peer,) = joined(talk, 0)
+    (peer,) = form_cluster(talk, 0)
     peer.map("m").update({f"{number}": 1 for number in range(5 * ENDED_AT_ONCE)}, ttl=1)
     talk.run(0.9)
     sizes = [len(peer.store.ends.at)]
@@ -70,12 +70,12 @@ def test_many_that_end_at_once_go_in_steps():
         sizes.append(len(peer.store.ends.at))
     assert max(a - b for a, b in pairwise(sizes)) == ENDED_AT_ONCE
     talk.run(1)
-    assert held([peer]) == [0]
+    assert entry_counts([peer]) == [0]
 
 
-def test_clocks_that_differ_change_no_end():
+def test_clock_skew_does_not_change_expiry_time():
     talk = Conversation()
-    peers = joined(talk, 0, 40, -(10**6), 10**6)
+    peers = form_cluster(talk, 0, 40, -(10**6), 10**6)
     sessions = [peer.map("sessions") for peer in peers]
     for number, each in enumerate(sessions):
         each.put(f"{number}", 1, ttl=60)
@@ -86,28 +86,29 @@ def test_clocks_that_differ_change_no_end():
     talk.run(2)
     assert [len(each) for each in sessions] == [0] * 4
     talk.run(EVEN_FOR / SECOND)
-    assert held(peers) == [RANGE_KEYS] * 4
+    assert entry_counts(peers) == [RANGE_KEYS] * 4
     assert not any(talk.effects(peer.name, Trouble) for peer in peers)
 
 
-def test_a_clock_that_is_wrong_for_a_moment_ends_nothing():
+def test_briefly_wrong_clock_expires_nothing():
     talk = Conversation()
-    peers = joined(talk, 0, 0)
+    peers = form_cluster(talk, 0, 0)
     peers[0].map("m").put("k", 1, ttl=1200)
     talk.run(1)
     for ahead in (7200, -7200):
         talk.ahead["n1"] = ahead * SECOND
         assert len(peers[1].map("m")) == (ahead < 0)
         talk.run(3)
-        assert dict(peers[1].map("m")) == {"k": 1}  # the other clock tells
+        # The clock of n0 has outvoted the wrong clock.
+        assert dict(peers[1].map("m")) == {"k": 1}
         talk.ahead["n1"] = 0
         talk.run(3)
         assert dict(peers[1].map("m")) == {"k": 1}
 
 
-def test_a_machine_whose_clock_is_wrong_for_a_moment_loses_nothing_either():
+def test_briefly_wrong_clock_shared_by_all_members_loses_nothing():
     talk = Conversation()
-    peers = joined(talk, 0, 0)
+    peers = form_cluster(talk, 0, 0)
     peers[0].map("m").put("k", 1, ttl=1200)
     talk.run(700)
     talk.ahead.update({"n0": 7200 * SECOND, "n1": 7200 * SECOND})
@@ -115,7 +116,8 @@ def test_a_machine_whose_clock_is_wrong_for_a_moment_loses_nothing_either():
     assert [dict(peer.map("m")) for peer in peers] == [{}, {}]
     talk.ahead.clear()
     talk.run(1)
-    assert [dict(peer.map("m")) for peer in peers] == [{}, {}]  # its time has passed
+    # By now the TTL has really elapsed.
+    assert [dict(peer.map("m")) for peer in peers] == [{}, {}]
     peers[0].map("m").put("k", 1, ttl=1200)
     talk.run(620)
     talk.ahead.update({"n0": 7200 * SECOND, "n1": 7200 * SECOND})
@@ -128,14 +130,14 @@ def test_a_machine_whose_clock_is_wrong_for_a_moment_loses_nothing_either():
 
 @pytest.mark.parametrize("others", [0, 1])
 @pytest.mark.parametrize("ahead", [-7200, 7200])
-def test_what_is_written_under_a_wrong_clock_lives_for_its_time(ahead, others):
+def test_entry_written_under_wrong_clock_lives_for_its_ttl(ahead, others):
     talk = Conversation()
-    peers = joined(talk, *[0] * others, ahead)
+    peers = form_cluster(talk, *[0] * others, ahead)
     wrong = peers[-1]
     wrong.map("m").put("before", 1, ttl=60)
     wrong.set("s").add("x", ttl=60)
     talk.run(1)
-    talk.ahead[f"n{others}"] = -ahead * SECOND  # it is set right
+    talk.ahead[f"n{others}"] = -ahead * SECOND  # Correct the clock.
     wrong.map("m").put("after", 1, ttl=60)
     talk.run(5)
     assert [len(peer.map("m")) for peer in peers] == [2] * len(peers)
@@ -145,22 +147,22 @@ def test_what_is_written_under_a_wrong_clock_lives_for_its_time(ahead, others):
     assert [len(peer.map("m")) + len(peer.set("s")) for peer in peers] == [0] * len(peers)
 
 
-def test_what_was_written_by_a_sure_clock_that_was_wrong_lives_for_its_time():
+def test_entry_written_under_trusted_but_wrong_clock_lives_for_its_ttl():
     talk = Conversation()
-    peers = joined(talk, -3600, 0)
+    peers = form_cluster(talk, -3600, 0)
     talk.run(EVEN_FOR / SECOND + 60)
     peers[1].map("m").put("k", 1, ttl=1800)
     talk.run(30)
-    talk.ahead["n0"] = 3600 * SECOND  # it is set right
+    talk.ahead["n0"] = 3600 * SECOND  # Correct the clock.
     talk.run(1740)
     assert [len(peer.map("m")) for peer in peers] == [1, 1]
     talk.run(90)
     assert [len(peer.map("m")) for peer in peers] == [0, 0]
 
 
-def test_an_end_that_is_written_anew_replaces_no_later_write():
+def test_corrected_expiry_does_not_overwrite_later_write():
     talk = Conversation()
-    peers = joined(talk, 0, 0)
+    peers = form_cluster(talk, 0, 0)
     peers[1].map("m").put("k", "old", ttl=60)
     talk.run(1)
     talk.blocked = lambda one, other: True
@@ -173,19 +175,19 @@ def test_an_end_that_is_written_anew_replaces_no_later_write():
     assert [peer.map("m")["k"] for peer in peers] == ["new", "new"]
 
 
-def test_what_ended_is_kept_for_a_minute_for_members_that_are_away():
+def test_expired_entry_is_retained_for_absent_members():
     talk = Conversation()
-    peers = joined(talk, 0, 0, 0)
+    peers = form_cluster(talk, 0, 0, 0)
     talk.kill("n2")
     peers[0].map("m").put("k", "large" * 100, ttl=1)
     talk.run(KEEP / SECOND - 5)
-    assert held(peers[:2]) == [1, 1]
+    assert entry_counts(peers[:2]) == [1, 1]
     talk.run(10)
-    assert held(peers[:2]) == [0, 0]
+    assert entry_counts(peers[:2]) == [0, 0]
     assert [dict(peer.map("m")) for peer in peers[:2]] == [{}, {}]
 
 
-def test_what_ended_while_a_member_was_down_is_never_shown_and_goes_when_its_clock_is_sure():
+def test_entry_expired_during_downtime_is_hidden_then_dropped_once_clock_is_trusted():
     talk = Conversation()
     peer = talk.peer("n0", recovered={})
     peer.map("m").update({"short": 1, "long": 1}, ttl=5)
@@ -194,32 +196,32 @@ def test_what_ended_while_a_member_was_down_is_never_shown_and_goes_when_its_clo
     talk.kill("n0")
     assert any(b"short" in key for key in talk.disks["n0"])
     talk.run(10)
-    again = talk.peer("n0", recovered=talk.disks["n0"])
-    assert again.store.open("m", LWWMap).value == {"long": 1}
+    restarted = talk.peer("n0", recovered=talk.disks["n0"])
+    assert restarted.store.open("m", LWWMap).value == {"long": 1}
     talk.run(EVEN_FOR / SECOND - 1)
-    assert held([again]) == [2]
+    assert entry_counts([restarted]) == [2]
     talk.run(KEEP / SECOND + 1)
-    assert held([again]) == [1]
+    assert entry_counts([restarted]) == [1]
     assert not any(b"short" in key for key in talk.disks["n0"])
 
 
-def test_a_member_that_starts_under_a_wrong_clock_loses_nothing_from_its_disk():
+def test_startup_with_wrong_clock_loses_no_persisted_entries():
     talk = Conversation()
     peer = talk.peer("n0", recovered={})
     peer.map("m").put("k", 1, ttl=1000)
     talk.run(2)
     talk.kill("n0")
     talk.ahead["n0"] = 7200 * SECOND
-    again = talk.peer("n0", recovered=talk.disks["n0"])
+    restarted = talk.peer("n0", recovered=talk.disks["n0"])
     talk.run(300)
-    assert not again.map("m")
+    assert not restarted.map("m")
     talk.ahead["n0"] = 0
-    assert dict(again.map("m")) == {"k": 1}
+    assert dict(restarted.map("m")) == {"k": 1}
 
 
-def test_a_wall_clock_that_is_set_ahead_hides_entries_at_once_and_drops_them_when_it_is_sure():
+def test_forward_clock_step_hides_entries_and_drops_them_once_trusted():
     talk = Conversation()
-    (peer,) = joined(talk, 0)
+    (peer,) = form_cluster(talk, 0)
     talk.run(EVEN_FOR / SECOND)
     peer.map("m").put("k", 1, ttl=3600)
     talk.run(12)
@@ -227,14 +229,14 @@ def test_a_wall_clock_that_is_set_ahead_hides_entries_at_once_and_drops_them_whe
     assert "k" not in peer.map("m")
     assert len(peer.map("m")) == 0
     talk.run(EVEN_FOR / SECOND - 1)
-    assert held([peer]) == [1]
+    assert entry_counts([peer]) == [1]
     talk.run(KEEP / SECOND + 1)
-    assert held([peer]) == [0]
+    assert entry_counts([peer]) == [0]
 
 
-def test_a_wrong_clock_drops_no_name():
+def test_wrong_clock_does_not_expire_name():
     talk = Conversation()
-    peers = joined(talk, 0, 0)
+    peers = form_cluster(talk, 0, 0)
     peers[0].counter("orders").increment()
     peers[0].expire("orders", 3600 * SECOND, talk.now)
     talk.run(1)

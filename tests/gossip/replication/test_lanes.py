@@ -1,4 +1,4 @@
-"""Counters are exact in every history of restarts, and stay small when members stop gracefully."""
+"""Tests that counters stay exact across restarts, and stay small when members stop gracefully."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from coterie.sim import Simulation
 from tests.gossip.replication.test_baselines import restart_and_write
 
 
-def formed(nodes=3):
+def form_cluster(nodes=3):
     sim = Simulation(nodes=nodes, seed=11)
     sim.run(5.0)
     for node in sim.nodes:
@@ -23,9 +23,9 @@ def stop(sim, *nodes):
     sim.run(2.0)
 
 
-def start_and_count(sim, *nodes, amount=1, **how):
+def start_and_count(sim, *nodes, amount=1, **options):
     for node in nodes:
-        node.restart(**how)
+        node.restart(**options)
     sim.run_until(lambda _: all(node._peer().readiness.ready for node in nodes), timeout=20.0)
     for node in nodes:
         node.counter("visits").increment(amount)
@@ -46,7 +46,7 @@ def parts(node):
 
 @pytest.mark.parametrize("lose_disk", [False, True])
 def test_rolling_restarts_add_no_parts(lose_disk):
-    sim = formed()
+    sim = form_cluster()
     for boot in range(30):
         stop(sim, node := sim.nodes[boot % 3])
         start_and_count(sim, node, lose_disk=lose_disk)
@@ -55,8 +55,8 @@ def test_rolling_restarts_add_no_parts(lose_disk):
 
 
 @pytest.mark.parametrize("nodes", [1, 4])
-def test_members_that_always_stop_together_add_no_parts(nodes):
-    sim = formed(nodes)
+def test_full_cluster_restarts_add_no_parts(nodes):
+    sim = form_cluster(nodes)
     for _ in range(8):
         stop(sim, *sim.nodes)
         start_and_count(sim, *sim.nodes)
@@ -64,8 +64,8 @@ def test_members_that_always_stop_together_add_no_parts(nodes):
     assert parts(sim["n0"]) == nodes
 
 
-def test_each_crash_costs_one_part_and_no_increment():
-    sim = formed()
+def test_crash_adds_one_part_and_loses_no_increment():
+    sim = form_cluster()
     for boot in range(1, 21):
         restart_and_write(sim, f"n{boot % 3}")
         assert sim["n0"].counter("boots").value == boot
@@ -73,8 +73,8 @@ def test_each_crash_costs_one_part_and_no_increment():
     assert parts(sim["n0"]) == 3 + 20
 
 
-def test_a_member_that_was_forced_to_leave_returns_with_its_increments():
-    sim = formed()
+def test_member_forced_to_leave_returns_with_its_increments():
+    sim = form_cluster()
     sim.partition({"n2"}, {"n0", "n1"})
     sim.run(30.0)
     assert sim["n0"].force_leave("n2")
@@ -86,8 +86,8 @@ def test_a_member_that_was_forced_to_leave_returns_with_its_increments():
     assert values(sim) == {3 + 20 + 2000}
 
 
-def test_a_snapshot_from_a_full_stop_does_not_get_its_lane_twice():
-    sim = formed()
+def test_restored_snapshot_does_not_claim_lane_twice():
+    sim = form_cluster()
     for node in sim.nodes:
         stop(sim, node)
     snapshot = sim["n2"].snapshot()
@@ -99,8 +99,8 @@ def test_a_snapshot_from_a_full_stop_does_not_get_its_lane_twice():
     assert values(sim) == {133}
 
 
-def test_the_owner_of_a_lane_removes_its_reset_parts():
-    sim = formed()
+def test_lane_owner_removes_its_reset_parts():
+    sim = form_cluster()
     for _ in range(5):
         sim["n1"].counter("visits").reset()
         for node in sim.nodes:
@@ -113,8 +113,8 @@ def test_the_owner_of_a_lane_removes_its_reset_parts():
 
 
 @pytest.mark.parametrize(("name", "prefix"), [("visits", False), ("vis", True)])
-def test_erase_removes_the_tombstone_in_a_lane_without_an_owner(name, prefix):
-    sim = formed()
+def test_erase_removes_tombstone_in_unowned_lane(name, prefix):
+    sim = form_cluster()
     sim["n2"].counter("views").increment(7)
     sim.run(1.0)
     sim["n2"].crash()

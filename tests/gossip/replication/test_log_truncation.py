@@ -1,4 +1,4 @@
-"""The log is cut where all have seen it; a member that lacks what was cut compares all keys."""
+"""Tests for truncating stable updates from the log, and for the fallback to range sync."""
 
 from dataclasses import replace
 from unittest.mock import ANY
@@ -13,11 +13,11 @@ from coterie.gossip.wire.messages import Compare, Compared, Delta, Fetch, Pull, 
 from tests.gossip.conversation import Conversation
 
 
-def logged(peer):
+def log_length(peer):
     return sum(map(len, peer.store.log.values()))
 
 
-def test_a_log_has_only_what_some_have_not_seen():
+def test_log_retains_only_unstable_updates():
     talk = Conversation()
     peers = talk.cluster(4)
     for number in range(200):
@@ -25,14 +25,14 @@ def test_a_log_has_only_what_some_have_not_seen():
         peers[number % 4].set("s").add(number)
         peers[number % 4].set("s").remove(number)
         talk.run(0.05)
-    assert max(map(logged, peers)) < 300
+    assert max(map(log_length, peers)) < 300
     talk.run(10)
     assert talk.agreed()
     for peer in peers:
-        assert (logged(peer), len(peer.store.entries), len(peer.store.removals)) == (0, 1, 0)
+        assert (log_length(peer), len(peer.store.entries), len(peer.store.removals)) == (0, 1, 0)
 
 
-def test_deleted_entries_leave_nothing_behind():
+def test_deleted_entries_leave_no_tombstones():
     talk = Conversation()
     peers = talk.cluster(3)
     peers[0].map("m").update(dict.fromkeys(map(str, range(100)), 1))
@@ -42,28 +42,29 @@ def test_deleted_entries_leave_nothing_behind():
         del peers[2].map("m")[str(number)]
     peers[2].counter("c").reset()
     talk.run(10)
-    assert all(not peer.store.entries and not logged(peer) for peer in peers)
+    assert all(not peer.store.entries and not log_length(peer) for peer in peers)
     peers[1].counter("c").increment(2)
     talk.run(5)
     assert [peer.counter("c").value for peer in peers] == [2, 2, 2]
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_what_is_deleted_before_a_newcomer_compares_leaves_nothing_behind_there(restarts):
+def test_tombstones_received_by_range_sync_are_collected(restarts):
     talk = Conversation()
     first, *_ = peers = talk.cluster(2)
     first.map("m").update({"kept": 1, "secret": 2})
     first.set("s").add("secret")
     first.counter("secret").increment()
-    talk.until(lambda: talk.agreed() and not any(map(logged, peers)), 60)
-    talk.cut(["n0", "new"], ["n1"])  # so that the deletes are not stable yet
+    talk.until(lambda: talk.agreed() and not any(map(log_length, peers)), 60)
+    # Isolate n1, so that the deletes cannot become stable yet.
+    talk.cut(["n0", "new"], ["n1"])
     del first.map("m")["secret"]
     first.set("s").remove("secret")
     first.drop("secret")
     newcomer = talk.peer("new", join=[first.address], recovered={})
     talk.until(lambda: newcomer.digest() == first.digest(), 60)
     talk.run(5)
-    assert sum(b"secret" in key for key in talk.disks["new"]) == 3, "n1 has not heard of them"
+    assert sum(b"secret" in key for key in talk.disks["new"]) == 3, "n1 has not seen the deletes"
     if restarts:
         newcomer = talk.peer("new", join=[first.address], recovered=dict(talk.disks["new"]))
     talk.heal()
@@ -73,7 +74,7 @@ def test_what_is_deleted_before_a_newcomer_compares_leaves_nothing_behind_there(
     assert (len(newcomer.store.entries), newcomer.store.removals) == (1, {})
 
 
-def test_a_member_alone_keeps_no_log():
+def test_single_member_keeps_no_log():
     talk = Conversation()
     peer = talk.peer("n0")
     for number in range(3000):
@@ -81,17 +82,17 @@ def test_a_member_alone_keeps_no_log():
         if number % 100 == 0:
             talk.run(0.1)
     talk.run(2)
-    assert logged(peer) == 0
+    assert log_length(peer) == 0
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.2])
-def test_a_newcomer_gets_what_is_in_no_log_any_more(loss):
+def test_new_member_receives_truncated_updates(loss):
     talk = Conversation()
     peers = talk.cluster(3)
     for number in range(3000):
         peers[number % 3].map("m")[f"{number:05}"] = number
     peers[0].counter("c").increment(7)
-    talk.until(lambda: talk.agreed() and not any(map(logged, peers)), 60)
+    talk.until(lambda: talk.agreed() and not any(map(log_length, peers)), 60)
     talk.loss = loss
     newcomer = talk.peer("new", join=[peers[0].address])
     peers[1].map("m")["late"] = 1
@@ -101,28 +102,29 @@ def test_a_newcomer_gets_what_is_in_no_log_any_more(loss):
     assert newcomer.store.comparer.progress is None
     talk.run(10)
     assert not newcomer.store.extra
-    assert not any(map(logged, peers))
+    assert not any(map(log_length, peers))
 
 
-def test_what_is_equal_costs_a_hash_for_each_range():
+def test_matching_ranges_cost_one_hash_each():
     talk = Conversation()
     peers = talk.cluster(2)
     peers[0].map("m").update({f"{number:05}": "x" * 100 for number in range(64 * RANGE_KEYS)})
-    talk.until(lambda: talk.agreed() and not any(map(logged, peers)), 60)
+    talk.until(lambda: talk.agreed() and not any(map(log_length, peers)), 60)
     talk.cut(["n0"], ["n1"])
     peers[1].map("m")["00100"] = "new"
     talk.run(5)
-    while peers[1].store.cut(peers[1].store.context.copy()):  # as after a long time apart
+    # Truncate the entire log, as a long partition would.
+    while peers[1].store.cut(peers[1].store.context.copy()):
         pass
     talk.listening = True
     talk.heal()
     talk.until(talk.agreed, 60)
     assert peers[0].map("m")["00100"] == "new"
     assert any(isinstance(message, Section) for _, message in talk.overheard())
-    assert sum(map(len, talk.wire)) < 40_000, "one range, of 64, with 8 KB each"
+    assert sum(map(len, talk.wire)) < 40_000, "only one of the 64 ranges of 8 KB may be sent"
 
 
-def test_after_a_long_absence_nothing_removed_comes_back_and_nothing_own_is_lost():
+def test_long_absence_resurrects_nothing_and_loses_no_local_writes():
     talk = Conversation(timing=replace(Timing.lan(), horizon_events=50))
     peers = talk.cluster(3)
     peers[0].set("s").add("removed")
@@ -139,7 +141,7 @@ def test_after_a_long_absence_nothing_removed_comes_back_and_nothing_own_is_lost
         peers[number % 2].counter("c").increment()
         talk.run(0.1)
     talk.run(30)
-    assert logged(peers[0]) == 0, "n2 is not waited for any more"
+    assert log_length(peers[0]) == 0, "n2 must no longer block truncation"
     talk.heal()
     talk.until(lambda: talk.settled() and talk.agreed(), 60)
     for peer in peers:
@@ -148,58 +150,58 @@ def test_after_a_long_absence_nothing_removed_comes_back_and_nothing_own_is_lost
         assert peer.counter("c").value == 204
 
 
-def test_a_silent_member_is_waited_for():
+def test_unresponsive_member_blocks_truncation():
     talk = Conversation()
     peers = talk.cluster(3)
     talk.kill("n2")
     talk.run(10)
     peers[0].set("s").add("x")
     talk.run(20)
-    assert logged(peers[0]) == 1
+    assert log_length(peers[0]) == 1
 
 
-def test_a_comparison_is_answered_once_and_only_to_a_member():
+def test_range_sync_rejects_replays_and_non_members():
     talk = Conversation()
     peer = talk.peer("n0")
     friend = talk.friend(peer)
     peer.set("s").add("x")
     talk.run(0.1)
     friend.heard(Delta)
-    stranger = talk.puppet("stranger")
+    non_member = talk.puppet("stranger")
     everything = pack_bounds([b"", b""])
-    for request, answer in (
+    for request, response in (
         (Compare(5, pack_bounds([b""]), bytes(8)), Compared(5, b"\0", ANY)),
         (Fetch(6, 32, everything, b"\0", b""), Section(6, 1, 0, b"", b"", b"", ANY)),
     ):
         friend.says(peer, request)
         talk.run(0.01)
-        friend.expects(answer)
+        friend.expects(response)
         friend.says(peer, request)
-        stranger.says(peer, request)
+        non_member.says(peer, request)
         talk.run(0.01)
-        assert friend.heard(type(answer)) == []
-        assert stranger.heard(type(answer)) == []
+        assert friend.heard(type(response)) == []
+        assert non_member.heard(type(response)) == []
 
 
-def test_a_section_that_nobody_asked_for_changes_nothing():
+def test_unsolicited_range_sync_responses_change_nothing():
     talk = Conversation()
     peer = talk.peer("n0")
     friend = talk.friend(peer)
     peer.set("s").add("x")
     talk.run(0.1)
-    nothing = peer.store.summary()
-    friend.says(peer, Section(1, 1, 0, b"", b"", b"", nothing))
-    friend.says(peer, Compared(1, b"\1", nothing))
-    friend.says(peer, Pull(0, 1, nothing))
+    summary = peer.store.summary()
+    friend.says(peer, Section(1, 1, 0, b"", b"", b"", summary))
+    friend.says(peer, Compared(1, b"\1", summary))
+    friend.says(peer, Pull(0, 1, summary))
     talk.run(0.1)
     assert "x" in peer.set("s")
 
 
-def test_a_newcomer_gets_everything_while_others_write_without_a_pause():
+def test_new_member_catches_up_during_continuous_writes():
     talk = Conversation()
     peers = talk.cluster(2)
     peers[0].map("m").update({f"old{number:04}": 1 for number in range(1000)})
-    talk.until(lambda: talk.agreed() and not any(map(logged, peers)), 60)
+    talk.until(lambda: talk.agreed() and not any(map(log_length, peers)), 60)
     newcomer = talk.peer("new", join=[peers[0].address])
     for part in range(15):
         peers[0].map("m").update({f"new{part}/{number:04}": 1 for number in range(1200)})
@@ -207,31 +209,31 @@ def test_a_newcomer_gets_everything_while_others_write_without_a_pause():
     assert sum(key.startswith("old") for key in newcomer.map("m")) == 1000
 
 
-def test_a_member_that_starts_anew_during_a_comparison_is_another_one():
+def test_range_sync_survives_server_restart():
     talk = Conversation()
     peers = talk.cluster(2)
     peers[0].map("m").update({f"{number:05}": 1 for number in range(5000)})
-    talk.until(lambda: talk.agreed() and not any(map(logged, peers)), 60)
+    talk.until(lambda: talk.agreed() and not any(map(log_length, peers)), 60)
     newcomer = talk.peer("new", join=[peers[0].address])
     while not (
         newcomer.store.comparer.progress and newcomer._replication.comparisons._progress.done
     ):
         talk._step()
-    source = newcomer._replication.comparisons._with
+    source = newcomer._replication.comparisons._server
     (other,) = {"n0", "n1"} - {source}
     talk.kill(source)
-    again = talk.peer(source, join=[talk.peers[other].address])
+    restarted = talk.peer(source, join=[talk.peers[other].address])
     talk.until(lambda: talk.settled() and talk.agreed(), 60)
-    assert len(newcomer.map("m")) == len(again.map("m")) == 5000
+    assert len(newcomer.map("m")) == len(restarted.map("m")) == 5000
 
 
-def test_programs_that_run_for_moments_keep_no_log():
+def test_short_lived_processes_accumulate_no_log():
     records = {}
     for boot in range(5):
         talk = Conversation()
         peer = talk.peer("n0", recovered=dict(records))
         talk.run(0.01)
-        assert logged(peer) == 0, boot
+        assert log_length(peer) == 0, boot
         for number in range(100):
             peer.map("m")["key"] = number
         talk.run(0.01)
@@ -239,7 +241,7 @@ def test_programs_that_run_for_moments_keep_no_log():
     assert 0 < len(records) < 150
 
 
-def test_a_member_behind_a_firewall_that_rejects_is_waited_for():
+def test_member_behind_rejecting_firewall_blocks_truncation():
     talk = Conversation()
     talk.refuses = True
     peers = talk.cluster(3)
@@ -250,21 +252,21 @@ def test_a_member_behind_a_firewall_that_rejects_is_waited_for():
     peers[0].counter("c").reset()
     talk.run(30)
     peers[2].counter("c").increment(2)
-    assert logged(peers[0]), "the reset has to reach n2"
+    assert log_length(peers[0]), "the reset must stay in the log for n2"
     talk.heal()
     talk.until(lambda: talk.settled() and talk.agreed(), 60)
     assert [peer.counter("c").value for peer in peers] == [2, 2, 2]
 
 
-def test_a_member_beyond_the_horizon_is_not_waited_for():
+def test_member_past_horizon_does_not_block_truncation():
     talk = Conversation(timing=replace(Timing.lan(), horizon=60 * SECOND))
     peers = talk.cluster(3)
     talk.cut(["n0", "n1"], ["n2"])
     talk.run(30)
     peers[0].set("s").add("x")
     talk.run(20)
-    assert logged(peers[0])
+    assert log_length(peers[0])
     talk.run(60)
     peers[0].set("s").add("y")
     talk.run(5)
-    assert logged(peers[0]) == 0
+    assert log_length(peers[0]) == 0

@@ -1,4 +1,4 @@
-"""Data reaches all members: pushed when new, pulled when missed; malformed data changes nothing."""
+"""Tests that new writes are pushed, missed writes are pulled, and malformed data is dropped."""
 
 from __future__ import annotations
 
@@ -15,32 +15,37 @@ from coterie.crdt.fragment import NOTHING, Fragment, Mark, Write
 from coterie.crdt.keys import close, encode_key
 from coterie.crdt.store_format import FRAGMENT_EVENTS_MAX, STORE
 from coterie.gossip import Peer, Timing
-from coterie.gossip.replication import push_pull as module
+from coterie.gossip.replication import push_pull
+from coterie.gossip.replication.push_pull import DeltaEnd
 from coterie.gossip.wire.messages import Delta, Pull
 from coterie.sim import Simulation
 from tests.crdt.messages import told
 from tests.gossip.conversation import SECOND, Conversation, Puppet, where
+from tests.gossip.frames import frame
 
 
 def holders(talk: Conversation, element: str) -> list[str]:
-    """Who has an element of the set that these tests write to."""
+    """Return the members that have `element` in the set "s"."""
     return [name for name, peer in talk.peers.items() if element in peer.set("s")]
 
 
 def fragment(
-    key: bytes, writes: Sequence[Write] = (), slots: Sequence[Span] = (), known: Sequence[Span] = ()
+    key: bytes,
+    writes: Sequence[Write] = (),
+    covered: Sequence[Span] = (),
+    known: Sequence[Span] = (),
 ) -> bytes:
-    """A message about one key, made by a stranger; unless told otherwise it knows its writes."""
+    """Encode a single-key fragment from a foreign replica. `known` defaults to its `writes`."""
     known = known or [(replica, counter, counter) for _, replica, counter, _ in writes]
-    return told(CausalContext(known), {key: (tuple(writes), Mark(tuple(slots)))})
+    return told(CausalContext(known), {key: (tuple(writes), Mark(tuple(covered)))})
 
 
 def key_of(name: str, kind: int = 7, leaf: bytes = b"\xa1x") -> bytes:
     return close(encode_key(name)) + bytes([kind]) + leaf
 
 
-def pair() -> tuple[Conversation, Peer, Puppet]:
-    """A peer with a puppet for a friend; the peer has said all it has to say."""
+def peer_with_scripted_member() -> tuple[Conversation, Peer, Puppet]:
+    """Create a peer and a scripted member that has joined it."""
     talk = Conversation()
     peer = talk.peer("n0")
     return talk, peer, talk.friend(peer)
@@ -49,52 +54,53 @@ def pair() -> tuple[Conversation, Peer, Puppet]:
 # Push.
 
 
-def test_a_write_reaches_everybody_within_a_few_round_trips() -> None:
+def test_push_reaches_members_within_few_round_trips() -> None:
     talk = Conversation()
     peers = talk.cluster(12)
     peers[7].set("s").add("news")
     talk.run(0.1)
-    # Rumours may leave out a few: that is what pulls are for.
+    # A push may miss a few members, which then catch up by pulling.
     assert len(holders(talk, "news")) >= 11
     talk.until(talk.agreed, 5)
     assert len(holders(talk, "news")) == 12
 
 
-def test_each_member_of_a_large_cluster_gets_one_copy_of_a_write() -> None:
+def test_direct_push_sends_one_copy_to_each_member() -> None:
     sim = Simulation(nodes=40, seed=3)
     sim.run_until(Simulation.converged, 10)
     sim.run(5)
     before = sim.messages
     sim["n7"].set("s").add("news")
-    sim.run(0.02)  # with some probes
+    # The message count also includes a few probes.
+    sim.run(0.02)
     assert all("news" in sim[f"n{number}"].set("s") for number in range(40))
     assert sim.messages - before < 1.5 * 39
 
 
-def test_writes_of_one_moment_travel_together_and_an_answer_is_not_asked_for() -> None:
-    talk, peer, friend = pair()
+def test_simultaneous_writes_share_one_unacknowledged_push() -> None:
+    talk, peer, friend = peer_with_scripted_member()
     for number in range(10):
         peer.set("s").add(number)
     talk.run(0.02)
-    friend.expects(Delta(0, 1, ANY))
+    friend.expects(Delta(0, DeltaEnd.DONE, ANY))
     assert peer.next_wake is not None
     assert peer.next_wake > talk.now
 
 
-def test_what_is_pushed_is_bounded_and_the_rest_is_pulled() -> None:
-    talk, peer, friend = pair()
+def test_push_size_is_bounded() -> None:
+    talk, peer, friend = peer_with_scripted_member()
     for number in range(2000):
         peer.set("s").add(f"{number:04}" * 10)
     talk.run(0.02)
-    assert len(friend.heard(Delta)) == module.PUSH_DATAGRAMS
+    assert len(friend.heard(Delta)) == push_pull.PUSH_DATAGRAMS
 
 
-def test_what_is_heard_for_the_first_time_is_passed_on_and_later_it_is_not() -> None:
-    talk, peer, friend = pair()
+def test_pushed_update_is_forwarded_only_when_new() -> None:
+    talk, peer, friend = peer_with_scripted_member()
     other = talk.friend(peer, "other")
     talk.run(1.9)
     other.heard(Delta)
-    message = Delta(0, 0, fragment(key_of("s"), [(0, "r", 1, None)], [("r", 1, 1)]))
+    message = Delta(0, DeltaEnd.PARTIAL, fragment(key_of("s"), [(0, "r", 1, None)], [("r", 1, 1)]))
     friend.says(peer, message)
     talk.run(0.02)
     assert len(other.heard(Delta)) == 1
@@ -106,7 +112,7 @@ def test_what_is_heard_for_the_first_time_is_passed_on_and_later_it_is_not() -> 
 # Pull.
 
 
-def test_a_lost_push_is_repaired_within_seconds() -> None:
+def test_lost_push_is_repaired_within_seconds() -> None:
     talk = Conversation()
     peers = talk.cluster(5)
     talk.loss = 1.0
@@ -122,7 +128,7 @@ def test_a_lost_push_is_repaired_within_seconds() -> None:
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 3))]
 )
-def test_every_third_datagram_may_get_lost(seed: int) -> None:
+def test_replication_converges_with_30_percent_loss(seed: int) -> None:
     talk = Conversation(seed=seed)
     peers = talk.cluster(5)
     talk.loss = 0.3
@@ -138,7 +144,7 @@ def test_every_third_datagram_may_get_lost(seed: int) -> None:
     assert peers[4].map("m").value == {"last": 99}
 
 
-def test_duplicates_and_any_order_do_no_harm_and_do_not_multiply() -> None:
+def test_duplicated_and_reordered_datagrams_are_harmless_and_not_amplified() -> None:
     talk = Conversation()
     peers = talk.cluster(4)
     talk.duplicate, talk.jitter = 0.5, 0.05
@@ -154,7 +160,7 @@ def test_duplicates_and_any_order_do_no_harm_and_do_not_multiply() -> None:
     assert (talk.sent - before) / 20 < 4 * 2 * 1.6
 
 
-def test_a_large_value_travels_in_spite_of_loss() -> None:
+def test_large_value_is_replicated_despite_loss() -> None:
     talk = Conversation()
     peers = talk.cluster(3)
     talk.loss, talk.jitter, talk.duplicate = 0.1, 0.002, 0.1
@@ -166,11 +172,12 @@ def test_a_large_value_travels_in_spite_of_loss() -> None:
     talk.run(20)
     before = talk.sent
     talk.run(20)
-    assert talk.sent - before < 480  # the value alone, twice, is more than that
+    # Retransmitting the value to both members would exceed this bound.
+    assert talk.sent - before < 480
     assert not any(peer._chunks._arriving for peer in peers)
 
 
-def test_a_newcomer_pulls_the_bulk_in_windows() -> None:
+def test_new_member_pulls_bulk_data_in_windows() -> None:
     talk = Conversation()
     first = talk.peer("n0")
     first.map("m").update({f"key {number:05}": "value" for number in range(5000)})
@@ -182,7 +189,7 @@ def test_a_newcomer_pulls_the_bulk_in_windows() -> None:
     assert sent < 2 * sum(len(f"key {number:05}value") + 40 for number in range(5000))
 
 
-def test_contexts_of_single_keys_are_dropped_a_part_at_a_time(
+def test_per_key_contexts_are_pruned_in_slices(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     parts: list[int] = []
@@ -195,7 +202,7 @@ def test_contexts_of_single_keys_are_dropped_a_part_at_a_time(
     talk = Conversation()
     peers = talk.cluster(2)
     talk.run(1)
-    monkeypatch.setattr(module, "PRUNED", 100)
+    monkeypatch.setattr(push_pull, "PRUNED", 100)
     monkeypatch.setattr(Store, "prune", counted)
     for number in range(2000):
         peers[0].set("s").add(f"{number:04}" * 10)
@@ -206,26 +213,27 @@ def test_contexts_of_single_keys_are_dropped_a_part_at_a_time(
     assert not peers[1].store.extra
 
 
-def test_an_answer_keeps_to_its_window_and_says_that_there_is_more() -> None:
-    talk, peer, friend = pair()
+def test_pull_response_respects_window_and_signals_more() -> None:
+    talk, peer, friend = peer_with_scripted_member()
     peer.set("s").add("x")
     for number in range(1000):
         peer.set("s").add(f"{number:04}" * 10)
     talk.run(0.5)
     friend.heard(Delta)
-    nothing = told(NOTHING)
+    empty_context = told(NOTHING)
     for session, window, datagrams in [(6, 0, 1), (7, 1, 1), (8, 7, 7)]:
-        friend.says(peer, Pull(session, window, nothing))
+        friend.says(peer, Pull(session, window, empty_context))
         talk.run(0.001)
-        assert [d.end for d in friend.heard(Delta)] == [0] * (datagrams - 1) + [2]
-    friend.says(peer, Pull(9, 256, nothing))
+        expected = [DeltaEnd.PARTIAL] * (datagrams - 1) + [DeltaEnd.MORE_AVAILABLE]
+        assert [d.end for d in friend.heard(Delta)] == expected
+    friend.says(peer, Pull(9, 256, empty_context))
     talk.run(0.001)
-    answer = friend.heard(Delta)
-    assert {d.session for d in answer} == {9}
-    assert answer[-1].end in (1, 2)
+    response = friend.heard(Delta)
+    assert {d.session for d in response} == {9}
+    assert response[-1].end in (DeltaEnd.DONE, DeltaEnd.MORE_AVAILABLE)
 
 
-def test_a_hot_counter_is_sent_in_bounded_portions_and_arrives(
+def test_hot_counter_is_replicated_in_bounded_fragments(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coterie.crdt.batch.MISSING_EVENTS", 10)
@@ -237,19 +245,20 @@ def test_a_hot_counter_is_sent_in_bounded_portions_and_arrives(
     two.counter("c").increment()
     talk.until(talk.agreed, 10)
     assert two.counter("c").value == 96
-    assert set(two.statistics().dropped) == {"malformed"}  # the push; what was pulled came through
+    # Only the oversized push was dropped; the pull responses were accepted.
+    assert set(two.statistics().dropped) == {"malformed"}
 
 
-def test_a_wide_context_costs_bytes_and_not_a_message_per_key() -> None:
-    """Two hundred boots have written here, each a replica of its own."""
+def test_large_context_does_not_cause_one_message_per_key() -> None:
+    """Two hundred processes have written, each as a separate replica."""
     talk = Conversation()
     one, two = talk.cluster(2)
-    stranger = talk.friend(one, "stranger")
+    writer = talk.friend(one, "stranger")
     for number in range(200):
         name = f"replica {number:03}"
         leaf = bytes([0xA3]) + f"{number:03}".encode()
         data = fragment(key_of("s", leaf=leaf), [(0, name, 1, None)], [(name, 1, 1)])
-        stranger.says(one, Delta(1, 0, data))
+        writer.says(one, Delta(1, DeltaEnd.PARTIAL, data))
     one.map("m").update({f"key {number}": number for number in range(1000)})
     before = one.statistics().bytes_sent
     talk.until(talk.agreed, 20)
@@ -258,10 +267,10 @@ def test_a_wide_context_costs_bytes_and_not_a_message_per_key() -> None:
     assert one.statistics().bytes_sent - before < 400_000
 
 
-# Who holds what.
+# Acknowledgements.
 
 
-def test_who_holds_a_write_is_known_once_they_said_so() -> None:
+def test_held_by_lists_members_that_acknowledged() -> None:
     talk = Conversation()
     peers = talk.cluster(4)
     talk.cut(["n0", "n1"], ["n2", "n3"])
@@ -278,7 +287,7 @@ def test_who_holds_a_write_is_known_once_they_said_so() -> None:
     assert sorted(peers[0].held_by(context)) == ["n1", "n2", "n3"]
 
 
-def test_what_a_member_held_is_not_believed_of_its_next_boot() -> None:
+def test_acknowledgement_does_not_carry_over_a_restart() -> None:
     talk = Conversation()
     peers = talk.cluster(3)
     peers[0].set("s").add("x")
@@ -295,13 +304,24 @@ def test_what_a_member_held_is_not_believed_of_its_next_boot() -> None:
     talk.until(lambda: "x" in talk.peers["n2"].set("s"), 5)
 
 
-# Nonsense.
+def test_delta_end_values_match_wire_format() -> None:
+    assert {end.name: end.value for end in DeltaEnd} == {
+        "PARTIAL": 0,
+        "DONE": 1,
+        "MORE_AVAILABLE": 2,
+        "NEEDS_RANGE_SYNC": 3,
+    }
+    for end in DeltaEnd:
+        assert frame(Delta(1, end, b"")) == frame(Delta(1, end.value, b""))
 
-ONE = [("r", 1, 1)]
+
+# Malformed and unsolicited messages.
+
+FIRST_DOT = [("r", 1, 1)]
 
 
 def write(payload: Any, stamp: int = 0, counter: int = 1) -> list[Write]:
-    """The one write of the stranger "r"."""
+    """Return a single write by the foreign replica "r"."""
     return [(stamp, "r", counter, payload)]
 
 
@@ -311,32 +331,36 @@ def write(payload: Any, stamp: int = 0, counter: int = 1) -> list[Write]:
         b"", b"\x01\x90", b"\x03\x90", bytes([FORMAT]) + b"\x90",
         encode(STORE, Fragment({}, complete=True)),
         encode(7, Fragment({})),
-        fragment(b"no path", slots=ONE),
-        fragment(key_of("s", kind=250), slots=ONE),
-        fragment(key_of("s", kind=250), write(None), ONE),
-        fragment(key_of("s"), write(5), ONE),
-        fragment(key_of("s"), write(None, stamp=1), ONE),
-        fragment(key_of("s", leaf=b"\xd9\x01x"), write(None), ONE),
-        fragment(key_of("c", kind=2, leaf=b"r"), write([1, 0, 2, 0]), ONE),
-        fragment(key_of("c", kind=2, leaf=b"r"), write([2**63, 0, 0, 0]), ONE),
-        fragment(key_of("m", kind=8, leaf=b"\x01k"), write(1, stamp=2**63), ONE),
-        fragment(key_of("m", kind=8, leaf=b"\x01k"), write(1, stamp=0), ONE),
-        fragment(key_of("s"), write(None, counter=0), ONE),
-        fragment(key_of("s"), write(None), ONE, [("r", 2, 9)]),  # a write that it has not seen
-        fragment(key_of("s"), slots=[("r", 0, 1)]),
-        fragment(key_of("s"), slots=[("r", 1, 2**63)]),
-        fragment(key_of("s"), slots=[("r", 1, 2**62)]),
-        fragment(key_of("s"), slots=[("r", 1, FRAGMENT_EVENTS_MAX), ("t", 1, 1)]),
+        fragment(b"no path", covered=FIRST_DOT),
+        fragment(key_of("s", kind=250), covered=FIRST_DOT),
+        fragment(key_of("s", kind=250), write(None), FIRST_DOT),
+        fragment(key_of("s"), write(5), FIRST_DOT),
+        fragment(key_of("s"), write(None, stamp=1), FIRST_DOT),
+        fragment(key_of("s", leaf=b"\xd9\x01x"), write(None), FIRST_DOT),
+        fragment(key_of("c", kind=2, leaf=b"r"), write([1, 0, 2, 0]), FIRST_DOT),
+        fragment(key_of("c", kind=2, leaf=b"r"), write([2**63, 0, 0, 0]), FIRST_DOT),
+        fragment(key_of("m", kind=8, leaf=b"\x01k"), write(1, stamp=2**63), FIRST_DOT),
+        fragment(key_of("m", kind=8, leaf=b"\x01k"), write(1, stamp=0), FIRST_DOT),
+        fragment(key_of("s"), write(None, counter=0), FIRST_DOT),
+        fragment(key_of("s"), write(None), FIRST_DOT, [("r", 2, 9)]),  # Not in the context.
+        fragment(key_of("s"), covered=[("r", 0, 1)]),
+        fragment(key_of("s"), covered=[("r", 1, 2**63)]),
+        fragment(key_of("s"), covered=[("r", 1, 2**62)]),
+        fragment(key_of("s"), covered=[("r", 1, FRAGMENT_EVENTS_MAX), ("t", 1, 1)]),
         fragment(key_of("s"), known=[("r", 2, 2**63)]),
     ],
     ids=range(23),
 )  # fmt: skip
-def test_a_malformed_message_is_counted_and_changes_nothing(data: bytes) -> None:
-    talk, peer, friend = pair()
+def test_malformed_message_is_counted_and_changes_nothing(data: bytes) -> None:
+    talk, peer, friend = peer_with_scripted_member()
     peer.set("s").add("mine")
     talk.run(1)
     digest, context = peer.digest(), peer.context()
-    for message in (Delta(0, 0, data), Delta(5, 1, data), Pull(1, 32, data)):
+    for message in (
+        Delta(0, DeltaEnd.PARTIAL, data),
+        Delta(5, DeltaEnd.DONE, data),
+        Pull(1, 32, data),
+    ):
         friend.says(peer, message)
     peer.check()
     assert (peer.digest(), peer.context()) == (digest, context)
@@ -344,35 +368,35 @@ def test_a_malformed_message_is_counted_and_changes_nothing(data: bytes) -> None
     assert dropped == {"malformed": 3}
 
 
-def test_the_good_twins_of_those_messages_are_taken() -> None:
-    _, peer, friend = pair()
+def test_well_formed_counterparts_of_malformed_messages_are_accepted() -> None:
+    _, peer, friend = peer_with_scripted_member()
     for data in (
-        fragment(key_of("s"), write(None), ONE),
+        fragment(key_of("s"), write(None), FIRST_DOT),
         fragment(key_of("c", kind=2, leaf=b"r"), write([2, 0, 2, 0], counter=2), [("r", 2, 2)]),
         fragment(key_of("m", kind=8, leaf=b"\x01k"), write(1, 10**18, 3), [("r", 3, 3)]),
-        fragment(key_of("s"), slots=[("t", 1, 1000)]),
+        fragment(key_of("s"), covered=[("t", 1, 1000)]),
     ):
-        friend.says(peer, Delta(0, 0, data))
+        friend.says(peer, Delta(0, DeltaEnd.PARTIAL, data))
     assert peer.statistics().dropped == {}
     assert peer.set("s").value == {"x"}
     assert (peer.counter("c").value, peer.map("m").value) == (0, {"k": 1})
 
 
-def test_answers_that_nobody_asked_for_do_not_make_us_ask() -> None:
-    talk, peer, friend = pair()
+def test_unsolicited_responses_trigger_no_pull() -> None:
+    talk, peer, friend = peer_with_scripted_member()
     talk.run(2)
     friend.heard(Pull)
-    nothing = told(NOTHING)
+    empty_context = told(NOTHING)
     for session in (0, 1, 2**64 - 1):
-        for end in (0, 1, 2):
-            friend.says(peer, Delta(session, end, nothing))
+        for end in (DeltaEnd.PARTIAL, DeltaEnd.DONE, DeltaEnd.MORE_AVAILABLE):
+            friend.says(peer, Delta(session, end, empty_context))
     talk.run(0.001)
     friend.expects()
 
 
-def test_who_never_has_enough_is_answered_once_per_question() -> None:
-    """The puppet says that it saw what nobody has: we ask, it says nothing, we do not insist."""
-    talk, peer, friend = pair()
+def test_unanswered_pull_is_not_retried_indefinitely() -> None:
+    """Advertise updates that do not exist, and then ignore the resulting pulls."""
+    talk, peer, friend = peer_with_scripted_member()
     talk.run(1)
     ahead = told(CausalContext([("ghost", 1, 9)]))
     friend.heard(Pull)
@@ -381,17 +405,17 @@ def test_who_never_has_enough_is_answered_once_per_question() -> None:
     assert len(friend.heard(Pull)) <= 2
 
 
-def test_what_is_kept_of_others_is_bounded_by_the_table_of_members() -> None:
-    talk, peer, _ = pair()
+def test_per_member_state_is_bounded_by_member_table() -> None:
+    talk, peer, _ = peer_with_scripted_member()
     known = told(CausalContext([("ghost", 1, 9)]))
     for number in range(200):
         puppet = talk.puppet(f"stranger {number}")
-        puppet.says(peer, Pull(1, 1, known), Delta(0, 0, known))
+        puppet.says(peer, Pull(1, 1, known), Delta(0, DeltaEnd.PARTIAL, known))
     assert len(peer._replication._seen) <= len(peer.members())
     assert len(peer._replication._behind) <= len(peer.members())
 
 
-def test_profiles_differ_in_patience_only() -> None:
+def test_lost_push_is_repaired_under_wan_and_local_timing() -> None:
     for timing in (Timing.wan(), Timing.local()):
         talk = Conversation(timing=timing)
         peers = talk.cluster(3)
@@ -402,8 +426,8 @@ def test_profiles_differ_in_patience_only() -> None:
         assert talk.until(talk.agreed, 20) <= 4 * timing.probe_interval / SECOND
 
 
-def test_concurrent_writes_of_the_largest_value_under_one_key_can_be_sent() -> None:
-    """A leaf keeps every concurrent write until one replaces them, and travels whole."""
+def test_concurrent_large_values_under_one_key_converge() -> None:
+    """Build an oversized leaf, which holds every concurrent write and is sent as a unit."""
     talk = Conversation()
     peers = talk.cluster(6)
     talk.cut(*[[peer.name] for peer in peers])
@@ -417,19 +441,19 @@ def test_concurrent_writes_of_the_largest_value_under_one_key_can_be_sent() -> N
 # Batches.
 
 
-def moved(talk: Conversation, peer: Peer, number: int) -> None:
+def write_balanced_batch(talk: Conversation, peer: Peer, number: int) -> None:
     with peer.store.batch():
         peer.map("m").update({"a": number, "b": -number})
         peer.counter(f"c{number % 3}").increment()
         peer.counter(f"c{(number + 1) % 3}").decrement()
 
 
-def test_a_batch_is_whole_at_all_members_however_it_travels() -> None:
+def test_batch_is_atomic_on_all_members_despite_loss() -> None:
     talk = Conversation()
     peers = talk.cluster(8)
     talk.loss = 0.2
     for number in range(60):
-        moved(talk, peers[number % 8], number)
+        write_balanced_batch(talk, peers[number % 8], number)
         for _ in range(20):
             talk._step()
             for peer in peers:
@@ -439,8 +463,8 @@ def test_a_batch_is_whole_at_all_members_however_it_travels() -> None:
     talk.until(talk.agreed, 30)
 
 
-def test_a_message_waits_for_the_batch_that_it_follows() -> None:
-    _, peer, friend = pair()
+def test_delta_is_buffered_until_preceding_batch_arrives() -> None:
+    _, peer, friend = peer_with_scripted_member()
     author = Store("author", peer.store.clock)
     messages = []
     for number in range(3):
@@ -449,8 +473,8 @@ def test_a_message_waits_for_the_batch_that_it_follows() -> None:
         ((_, data),) = author.fragments(author.take_unsent(), 1000)
         messages.append(data)
     for data in reversed(messages[1:]):
-        friend.says(peer, Delta(0, 0, data))
+        friend.says(peer, Delta(0, DeltaEnd.PARTIAL, data))
         assert peer.names() == {}
-    friend.says(peer, Delta(0, 0, messages[0]))
+    friend.says(peer, Delta(0, DeltaEnd.PARTIAL, messages[0]))
     assert peer.map("m").value == {"a": 2, "b": -2}
     assert not peer._replication._waiting

@@ -1,4 +1,4 @@
-"""A comparison of all keys costs little, and is exact while both members go on writing."""
+"""Tests that range sync is cheap, and stays exact while both members continue to write."""
 
 import pytest
 
@@ -6,9 +6,13 @@ from coterie.crdt import CausalContext
 from coterie.crdt.codec import encode
 from coterie.crdt.fragment import Fragment
 from coterie.crdt.store_format import STORE
-from coterie.gossip.replication import range_hashes
-from coterie.gossip.replication import range_sync_client as comparisons
-from coterie.gossip.replication.range_sync_client import FEW_KEYS, RANGE_KEYS, ROUNDS, Comparisons
+from coterie.gossip.replication import range_hashes, range_sync_client
+from coterie.gossip.replication.range_sync_client import (
+    FEW_KEYS,
+    MAX_SYNC_ATTEMPTS,
+    RANGE_KEYS,
+    Comparisons,
+)
 from coterie.gossip.replication.range_sync_server import Differences, pack_bits
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.key_ranges import pack_bounds
@@ -22,11 +26,11 @@ from coterie.gossip.wire.messages import (
 from tests.gossip.conversation import Conversation
 from tests.gossip.frames import frame
 
-MANY = 3 * FEW_KEYS
+MANY_KEYS = 3 * FEW_KEYS
 
 
-def apart(count, size=8):
-    """Two members with the same entries; they do not reach each other, and n1 has no log."""
+def partitioned_pair(count, size=8):
+    """Create two members with the same entries and empty logs, then partition them."""
     talk = Conversation()
     peers = talk.cluster(2)
     peers[0].map("m").update({f"{number:05}": "x" * size for number in range(count)})
@@ -36,8 +40,10 @@ def apart(count, size=8):
     return talk, *(peer.map("m") for peer in peers)
 
 
-def meet(talk):
-    """They reach each other again, after so long that n1 has cut its log; returns the messages."""
+def heal_and_sync(talk):
+    """Truncate the log of n1, heal the partition, and return the messages sent until
+    convergence.
+    """
     talk.run(5)
     store = talk.peers["n1"].store
     while store.cut(store.context.copy()):
@@ -48,37 +54,41 @@ def meet(talk):
     return [message for _, message in talk.overheard()]
 
 
-def test_few_large_entries_that_differ_cost_less_than_twice_their_bytes():
-    talk, ours, theirs = apart(100 * RANGE_KEYS)
+def test_large_differing_entries_cost_less_than_twice_their_size():
+    talk, ours, theirs = partitioned_pair(100 * RANGE_KEYS)
     theirs.update({f"{number:05}": "y" * 1000 for number in range(0, 100 * RANGE_KEYS, 480)})
-    said = meet(talk)
-    assert [type(message) for message in said].count(Section) == 10, "one for each difference"
-    sizes = [len(frame(message)) for message in said if isinstance(message, Piece | Section)]
+    messages = heal_and_sync(talk)
+    assert [type(message) for message in messages].count(Section) == 10, (
+        "expected one section per difference"
+    )
+    sizes = [len(frame(message)) for message in messages if isinstance(message, Piece | Section)]
     assert sum(sizes) < 2 * 10 * 1000
     assert ours.value == theirs.value
 
 
-def test_few_entries_need_no_hashes_of_ranges():
-    talk, ours, theirs = apart(100)
+def test_small_store_skips_range_hashes():
+    talk, ours, theirs = partitioned_pair(100)
     theirs["00050"] = "new"
     del theirs["00051"]
-    kinds = [type(message) for message in meet(talk)]
+    kinds = [type(message) for message in heal_and_sync(talk)]
     assert [kinds.count(kind) for kind in (Compare, Fetch, Section)] == [0, 1, 3]
     assert (ours["00050"], "00051" in ours, len(ours)) == ("new", False, 99)
 
 
-def test_a_range_of_which_much_is_lacking_travels_as_one_section():
-    talk, ours, theirs = apart(10)
+def test_mostly_missing_range_is_sent_as_one_chunked_section():
+    talk, ours, theirs = partitioned_pair(10)
     theirs.update({f"new-{number:05}": "x" * 16 for number in range(2000)})
-    kinds = [type(message) for message in meet(talk)]
-    assert kinds.count(Section) <= 4 < 30 <= kinds.count(Piece), "45 sections would fill datagrams"
+    kinds = [type(message) for message in heal_and_sync(talk)]
+    assert kinds.count(Section) <= 4 < 30 <= kinds.count(Piece), (
+        "expected chunks instead of 45 sections"
+    )
     assert ours.value == theirs.value
-    assert len(talk.peers["n1"]._chunks._kept) == 1, "that of the last answer"
+    assert len(talk.peers["n1"]._chunks._kept) == 1, "only the last response is retained"
     talk.run(30)
-    assert not talk.peers["n1"]._chunks._kept, "its sender does not keep it for ever"
+    assert not talk.peers["n1"]._chunks._kept, "the server must eventually free the response"
 
 
-def test_a_newcomer_has_on_disk_what_the_writer_has():
+def test_new_member_persists_same_records_as_writer():
     talk = Conversation()
     writer = talk.peer("n0", recovered={})
     writer.map("m").update({f"{number:05}": number for number in range(3000)})
@@ -88,29 +98,30 @@ def test_a_newcomer_has_on_disk_what_the_writer_has():
     talk.peer("n1", join=[writer.address], recovered={})
     talk.until(talk.agreed, 60)
     talk.run(5)
-    there, here = (
+    on_writer, on_joiner = (
         {key: value for key, value in talk.disks[name].items() if key.startswith(b"dk")}
         for name in ("n0", "n1")
     )
-    assert len(here) >= 3000
-    assert here == there
+    assert len(on_joiner) >= 3000
+    assert on_joiner == on_writer
 
 
 @pytest.mark.parametrize("count", [90, 900])
 @pytest.mark.parametrize("faults", [{}, {"loss": 0.1, "duplicate": 0.1, "jitter": 0.002}])
-def test_what_changes_meanwhile_is_neither_lost_nor_taken_back(count, faults, monkeypatch):
-    monkeypatch.setattr(comparisons, "FEW_KEYS", 100)
+def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeypatch):
+    monkeypatch.setattr(range_sync_client, "FEW_KEYS", 100)
     monkeypatch.setattr(range_hashes, "STEP_KEYS", 100)
-    talk, ours, theirs = apart(count)
+    talk, ours, theirs = partitioned_pair(count)
     keys = [f"{number:05}" for number in range(count)]
     expected = dict.fromkeys(keys, "x" * 8)
 
-    def change(one, some, value):  # the keys of one member are never changed by the other
-        for key in some[::2]:
-            one[key] = expected[key] = value
-        for key in some[1::2]:
-            if key in one:
-                del one[key]
+    # The two members always change disjoint sets of keys.
+    def change(replica, changed_keys, value):
+        for key in changed_keys[::2]:
+            replica[key] = expected[key] = value
+        for key in changed_keys[1::2]:
+            if key in replica:
+                del replica[key]
             expected.pop(key, None)
 
     change(ours, keys[0::97], "ours, apart")
@@ -122,58 +133,58 @@ def test_what_changes_meanwhile_is_neither_lost_nor_taken_back(count, faults, mo
     for name, value in faults.items():
         setattr(talk, name, value)
     talk.heal()
-    comparing, place = talk.peers["n0"]._replication.comparisons, 0
-    while not comparing.busy:
+    client, iteration = talk.peers["n0"]._replication.comparisons, 0
+    while not client.busy:
         talk._step()
-    while comparing.busy:
-        place += 1
-        change(ours, keys[2 + place % 40 :: 97], f"ours {place}")
-        change(theirs, keys[50 + place % 40 :: 97], f"theirs {place}")
+    while client.busy:
+        iteration += 1
+        change(ours, keys[2 + iteration % 40 :: 97], f"ours {iteration}")
+        change(theirs, keys[50 + iteration % 40 :: 97], f"theirs {iteration}")
         end = talk.now + MILLISECOND // 5
         while talk.now < end:
             talk._step()
     assert talk.peers["n0"].store.comparer.compared == 1
-    assert place > 1, "there were changes during the comparison"
+    assert iteration > 1, "the changes must overlap the range sync"
     talk.until(talk.agreed, 60)
     assert ours.value == theirs.value == expected
 
 
-def test_an_old_message_during_a_comparison_brings_nothing_back(monkeypatch):
-    talk, ours, theirs = apart(MANY)
-    store, honest = talk.peers["n1"].store, Comparisons.on_compared
+def test_stale_delta_during_range_sync_does_not_resurrect_entry(monkeypatch):
+    talk, ours, theirs = partitioned_pair(MANY_KEYS)
+    store, original = talk.peers["n1"].store, Comparisons.on_compared
     theirs["ghost"] = 1
     ((_, old),) = store.fragments(store.take_unsent(), 1000)
     del theirs["ghost"]
 
-    def on_compared(self, *answer):
+    def on_compared(self, *response):
         self._store.join(self._store.read(old))
         assert "ghost" in ours
-        honest(self, *answer)
+        original(self, *response)
 
     monkeypatch.setattr(Comparisons, "on_compared", on_compared)
-    meet(talk)
+    heal_and_sync(talk)
     assert talk.peers["n0"].store.comparer.compared == 1
     assert "ghost" not in ours
 
 
-def test_a_member_that_is_asked_for_much_answers_in_steps(monkeypatch):
+def test_server_processes_large_request_in_slices(monkeypatch):
     steps = []
-    honest = Differences._answer
+    original = Differences._serve_next
 
-    def answer(self, now):
+    def serve_next(self, now):
         steps.append(now)
-        honest(self, now)
+        original(self, now)
 
-    monkeypatch.setattr(Differences, "_answer", answer)
+    monkeypatch.setattr(Differences, "_serve_next", serve_next)
     monkeypatch.setattr(range_hashes, "STEP_KEYS", FEW_KEYS // 2)
-    talk, ours, theirs = apart(MANY)
+    talk, ours, theirs = partitioned_pair(MANY_KEYS)
     theirs["00050"] = "new"
-    meet(talk)
+    heal_and_sync(talk)
     assert ours["00050"] == "new"
-    assert len(steps) > 2 * MANY / FEW_KEYS
+    assert len(steps) > 2 * MANY_KEYS / FEW_KEYS
 
 
-def held_friend():
+def peer_with_entries():
     talk = Conversation()
     peer = talk.peer("n0")
     friend = talk.friend(peer)
@@ -183,15 +194,16 @@ def held_friend():
     return talk, peer, friend
 
 
-def test_a_comparison_that_is_given_up_still_tells_which_batches_others_may_lack():
+def test_range_sync_records_batches_after_running_out_of_attempts():
     talk = Conversation()
     peer = talk.peer("n0")
     friend = talk.friend(peer)
-    known = CausalContext([("a", 1, 4), ("b", 2, 9)])  # an event of b is lost for ever
+    # The first update of replica b is permanently lost.
+    known = CausalContext([("a", 1, 4), ("b", 2, 9)])
     seen = encode(STORE, Fragment({}, known, batches=[("a", 4, 4), ("b", 9, 9)]))
     peer._replication.comparisons.begin(peer._membership.get("friend"), talk.now)
     talk._perform(peer)
-    for _ in range(ROUNDS):
+    for _ in range(MAX_SYNC_ATTEMPTS):
         assert peer.store.comparer.compared == 0
         talk.run(0.001)
         (fetch,) = friend.heard(Fetch)
@@ -201,7 +213,7 @@ def test_a_comparison_that_is_given_up_still_tells_which_batches_others_may_lack
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "message",
     [
         Compare(5, b"", bytes(8)),
         Compare(5, pack_bounds([]), b""),
@@ -217,16 +229,16 @@ def test_a_comparison_that_is_given_up_still_tells_which_batches_others_may_lack
         Fetch(5, 32, pack_bounds([b"a", b"b"]), b"\0\0", b""),
     ],
 )
-def test_a_malformed_request_is_counted_and_not_answered(asked):
-    talk, peer, friend = held_friend()
-    friend.says(peer, asked)
+def test_malformed_request_is_counted_and_gets_no_response(message):
+    talk, peer, friend = peer_with_entries()
+    friend.says(peer, message)
     talk.run(0.1)
     friend.expects()
     assert peer.statistics().dropped == {"malformed": 1}
 
 
-def test_a_askedbrings_exactly_what_is_not_listed():
-    talk, peer, friend = held_friend()
+def test_fetch_returns_exactly_the_unlisted_leaves():
+    talk, peer, friend = peer_with_entries()
     (first, hashed), *_ = peer.store.hashes.leaf_hashes(b"", None)
     leaves = b"others" + hashed.to_bytes(16, "big")[:6]
     friend.says(peer, Fetch(5, 32, pack_bounds([b"", b""]), b"\2", leaves))

@@ -1,4 +1,4 @@
-"""Members that have seen the same changes and have other data find it out, and repair it."""
+"""Tests that members with equal causal contexts but different data detect and repair it."""
 
 from coterie.gossip.effects import Trouble
 from coterie.gossip.replication.push_pull import REPAIR_AFTER
@@ -8,7 +8,7 @@ from tests.gossip.conversation import Conversation
 
 
 def damage(peer, change):
-    """What a bad disk or a bad memory does: no event tells of it."""
+    """Corrupt or delete an entry without creating an update, as faulty hardware would."""
     key = next(key for key in peer.store.entries if b"k0100" in key)
     if change is None:
         del peer.store.entries[key]
@@ -20,7 +20,7 @@ def damage(peer, change):
     peer.store.version += 1
 
 
-def agreed(talk, count=3):
+def converged_cluster(talk, count=3):
     peers = talk.cluster(count)
     peers[0].map("m").update({f"k{number:04}": 1 for number in range(4 * RANGE_KEYS)})
     talk.until(lambda: talk.settled() and talk.agreed(), 60)
@@ -28,32 +28,32 @@ def agreed(talk, count=3):
     return peers
 
 
-def test_a_lost_entry_comes_back():
+def test_lost_entry_is_repaired():
     talk = Conversation()
-    peers = agreed(talk)
+    peers = converged_cluster(talk)
     damage(peers[1], None)
     assert "k0100" not in peers[1].map("m")
     assert not talk.agreed()
-    took = talk.until(talk.agreed, 60)
-    assert took > REPAIR_AFTER / SECOND
+    elapsed = talk.until(talk.agreed, 60)
+    assert elapsed > REPAIR_AFTER / SECOND
     assert all(peer.map("m")["k0100"] == 1 for peer in peers)
     assert [peer.store.comparer.repaired for peer in peers] == [0, 1, 0]
     talk.run(1)
-    told = [[trouble.kind for trouble in talk.effects(f"n{i}", Trouble)] for i in range(3)]
-    assert told == [[], ["repaired"], []]
+    warnings = [[warning.kind for warning in talk.effects(f"n{i}", Trouble)] for i in range(3)]
+    assert warnings == [[], ["repaired"], []]
 
 
-def test_of_two_values_of_one_write_all_take_the_same():
+def test_corrupted_value_converges_on_all_members():
     talk = Conversation()
-    peers = agreed(talk)
+    peers = converged_cluster(talk)
     damage(peers[1], 7)
     talk.until(talk.agreed, 60)
     assert len({peer.map("m")["k0100"] for peer in peers}) == 1
 
 
-def test_news_is_no_damage():
+def test_ongoing_writes_trigger_no_repair():
     talk = Conversation()
-    peers = agreed(talk)
+    peers = converged_cluster(talk)
     for number in range(100):
         peers[number % 3].map("m")["k0100"] = number
         peers[(number + 1) % 3].set("s").add(number)
@@ -63,15 +63,15 @@ def test_news_is_no_damage():
     assert not any(peer.store.comparer.repaired for peer in peers)
 
 
-def test_a_comparison_on_demand_finds_what_the_hashes_did_not_notice():
+def test_verify_finds_corruption_that_hashes_missed():
     talk = Conversation()
-    peers = agreed(talk)
+    peers = converged_cluster(talk)
     del peers[1].store.entries[next(key for key in peers[1].store.entries if b"k0100" in key)]
     peers[1].store.order.forget()
     talk.run(3 * REPAIR_AFTER / SECOND)
-    assert "k0100" not in peers[1].map("m"), "its hash is still that of before"
+    assert "k0100" not in peers[1].map("m"), "the stale cached hash must hide the loss"
     assert peers[1].verify("n0", talk.now)
-    assert not peers[1].verify("n2", talk.now), "one after the other"
+    assert not peers[1].verify("n2", talk.now), "only one range sync may run at a time"
     talk.until(lambda: not peers[1].is_comparing, 10)
     assert peers[1].map("m")["k0100"] == 1
     assert (peers[1].store.comparer.repaired, peers[1].store.comparer.compared) == (1, 1)

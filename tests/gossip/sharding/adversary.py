@@ -1,12 +1,14 @@
-"""Random runs of real members with sharded maps: their users, an adversary, and what was promised.
+"""Randomized fault injection for sharded maps, with a workload and consistency checks.
 
-Random plans of the simulator have sharded maps too. Here most members have no disk, there can be
-more than two copies, and members join that never were there.
+The simulator's random plans also exercise sharded maps. In the runs here, most members have no
+disk, the replication factor can exceed two, and entirely new members join.
 
-The adversary has two ways. In odd seeds it keeps to what users are told, and to nothing else: all
-members reach each other, and fewer than `copies` fail before no copy lacks any more. In even seeds
-it also cuts and stops members, and ends one after the other, but never takes the last copy of a
-write itself: if one is lost, the protocol has lost it.
+The adversary has two modes. With an odd seed, it observes only the documented limits: the network
+is never partitioned, and fewer than `copies` members fail before full replication is restored. With
+an even seed, it also partitions and pauses members and crashes them in quick succession, but never
+destroys the last replica of a write. Any lost write is therefore the protocol's fault.
+
+To run a range of seeds:
 
     python -m tests.gossip.sharding.adversary 0:100 [COPIES]
 """
@@ -26,10 +28,12 @@ from coterie.gossip.sharding.placement import SHARDS, shard_of
 from tests.gossip.conversation import SECOND, Conversation, where
 
 KEYS = [f"key {n}" for n in range(36)]
-SETTLED = 2.0
-"""A failure counts for so many seconds at least, and until no copy lacks: it is noticed first."""
-SPREAD = 5.0
-"""After so many seconds together, all find what was acknowledged before."""
+MIN_FAILURE_DURATION_S = 2.0
+"""A crash counts against the fault budget until replication is restored, and for at least this
+long, so that the cluster has time to detect it.
+"""
+PROPAGATION_DELAY_S = 5.0
+"""After this long without a partition, every member must find all acknowledged writes."""
 
 
 @dataclass(eq=False)
@@ -49,8 +53,8 @@ class Operation:
         return f"{what} {self.number} of {self.key} by {self.by} ({self.began:.2f} to {self.ended})"
 
 
-class Standing(Conversation):
-    """Members may also stand still for a while."""
+class PausableNetwork(Conversation):
+    """A test network whose members can be paused."""
 
     def __init__(self, **options):
         super().__init__(**options)
@@ -69,33 +73,33 @@ class Standing(Conversation):
 class World:
     def __init__(self, seed, copies=2, size=None):
         self.random, self.copies = Random(seed), copies
-        self.talk = Standing(seed=seed, timing=Timing.local())
+        self.talk = PausableNetwork(seed=seed, timing=Timing.local())
         self.zones = self.random.choice([1, 1, 2, 3])
         self.disk, self.gone, self.groups = {}, set(), {}
-        self.operations, self.acked, self.problems, self.did = [], {}, [], Counter()
+        self.operations, self.acked, self.problems, self.counters = [], {}, [], Counter()
         self.crashes = []
-        self.blind = bool(seed % 2)
-        self.kinds = {"join": 2, "leave": 2}
+        self.uses_documented_limits = bool(seed % 2)
+        self.fault_weights = {"join": 2, "leave": 2}
         if self.random.random() < 0.7:
-            self.kinds |= {"crash": 6, "restart": 6}
-        if not self.blind:
-            self.kinds |= {"cut": 2, "cut off": 2, "heal": 4, "stand still": 2}
-        self.calm = 0.0
+            self.fault_weights |= {"crash": 6, "restart": 6}
+        if not self.uses_documented_limits:
+            self.fault_weights |= {"cut": 2, "isolate": 2, "heal": 4, "pause": 2}
+        self.quiet_since = 0.0
         for _ in range(size or copies + 4):
             self.join()
         self.talk.until(self.talk.settled, 60)
-        for peer in self.up():
+        for peer in self.running():
             peer.shards.use(self.talk.now)
             peer._settle(self.talk.now)
             self.talk._perform(peer)
-        self.talk.until(lambda: self.lacking() == 0, 60)
+        self.talk.until(lambda: self.under_replicated_count() == 0, 60)
         self.talk.loss = self.random.choice([0, 0.02, 0.1])
 
     @property
     def now(self):
         return self.talk.now / SECOND
 
-    def up(self):
+    def running(self):
         return [peer for peer in self.talk.peers.values() if peer.phase == "running"]
 
     def join(self):
@@ -104,7 +108,7 @@ class World:
         self.boot(name)
 
     def boot(self, name):
-        others = [p.address for p in self.up()]
+        others = [p.address for p in self.running()]
         self.talk.disks.setdefault(name, {})
         recovered = dict(self.talk.disks[name]) if self.disk[name] else None
         number = int(name[1:])
@@ -113,13 +117,15 @@ class World:
         )
         peer.shards.settings = self.copies, 1.0
 
-    def end(self, name):
+    def crash(self, name):
         self.crashes.append(self.now)
         self.talk.kill(name)
 
-    def lacking(self):
-        """The shards of which a holder has no whole copy, by the view of each running member."""
-        return max((peer.shards.placement.lacking().bit_count() for peer in self.up()), default=0)
+    def under_replicated_count(self):
+        """Return the highest number of under-replicated shards that any running member reports."""
+        return max(
+            (peer.shards.placement.lacking().bit_count() for peer in self.running()), default=0
+        )
 
     # The adversary.
 
@@ -128,11 +134,15 @@ class World:
         replica, counter = operation.dot
         return copy is not None and copy.shard.has(CausalContext([(replica, counter, counter)]))
 
-    def may_end(self, peer):
-        if len(self.up()) <= self.copies:
+    def may_crash(self, peer):
+        if len(self.running()) <= self.copies:
             return False
-        if self.blind:
-            if self.crashes and self.now - self.crashes[-1] > SETTLED and self.lacking() == 0:
+        if self.uses_documented_limits:
+            if (
+                self.crashes
+                and self.now - self.crashes[-1] > MIN_FAILURE_DURATION_S
+                and self.under_replicated_count() == 0
+            ):
                 self.crashes = []
             return len(self.crashes) < self.copies - 1
         recent = sum(self.now - at < 1.0 for at in self.crashes)
@@ -142,59 +152,59 @@ class World:
             for operation in self.acked.values()
         )
 
-    def harm(self):
-        self.tell_of_gone()
-        random, up = self.random, self.up()
-        (what,) = random.choices([*self.kinds], [*self.kinds.values()])
+    def inject_fault(self):
+        self.force_out_departed()
+        random, running = self.random, self.running()
+        (fault,) = random.choices([*self.fault_weights], [*self.fault_weights.values()])
         down = [name for name in self.disk if name not in self.talk.peers and name not in self.gone]
-        if what == "crash" and self.may_end(peer := random.choice(up)):
-            self.end(peer.name)
-        elif what == "restart" and down:
+        if fault == "crash" and self.may_crash(peer := random.choice(running)):
+            self.crash(peer.name)
+        elif fault == "restart" and down:
             self.boot(random.choice(down))
-        elif what == "join" and len(up) < 10:
+        elif fault == "join" and len(running) < 10:
             self.join()
-        elif what == "leave" and (most := len(up) - self.copies - 1) > 0:
-            for peer in random.sample(up, min(len(up), random.randint(1, most))):
+        elif fault == "leave" and (max_leavers := len(running) - self.copies - 1) > 0:
+            for peer in random.sample(running, min(len(running), random.randint(1, max_leavers))):
                 peer.leave(self.talk.now, handover=600 * SECOND)
                 self.talk._perform(peer)
                 self.gone.add(peer.name)
-        elif what == "cut":
+        elif fault == "cut":
             self.groups = {name: random.randint(0, 1) for name in self.disk}
-            self.cut()
-        elif what == "cut off":
-            self.groups[random.choice(up).name] = 2
-            self.cut()
-        elif what == "heal":
+            self.apply_partition()
+        elif fault == "isolate":
+            self.groups[random.choice(running).name] = 2
+            self.apply_partition()
+        elif fault == "heal":
             self.groups = {}
-            self.cut()
-        elif what == "stand still":
-            peer = random.choice(up)
+            self.apply_partition()
+        elif fault == "pause":
+            peer = random.choice(running)
             seconds = random.uniform(0.5, 12)
             self.talk.resumes[peer.address] = self.talk.now + round(seconds * SECOND)
-            self.calm = max(self.calm, self.now + seconds)
+            self.quiet_since = max(self.quiet_since, self.now + seconds)
         else:
             return
-        self.did[what] += 1
+        self.counters[fault] += 1
 
-    def tell_of_gone(self):
-        """Operators say that members have left for good, if these could tell nobody themselves."""
-        over = [name for name in self.gone if self.talk.peers[name].phase == "left"]
-        for peer in self.up():
-            for name in over:
+    def force_out_departed(self):
+        """Act as the operator, and force out departed members whose leave announcement was lost."""
+        departed = [name for name in self.gone if self.talk.peers[name].phase == "left"]
+        for peer in self.running():
+            for name in departed:
                 known = next((m for m in peer.members() if m.name == name), None)
                 if known is not None and known.state == "failed":
                     peer.force_leave(name, self.talk.now)
                     self.talk._perform(peer)
 
-    def cut(self):
+    def apply_partition(self):
         at = {where(name): group for name, group in self.groups.items()}
         self.talk.blocked = lambda a, b: at.get(a, 0) != at.get(b, 0)
-        self.calm = max(self.calm, self.now)
+        self.quiet_since = max(self.quiet_since, self.now)
 
-    # Users.
+    # The workload.
 
-    def use(self):
-        peer, key = self.random.choice(self.up()), self.random.choice(KEYS)
+    def run_operation(self):
+        peer, key = self.random.choice(self.running()), self.random.choice(KEYS)
         if self.random.random() < 0.5:
             deletes = self.random.random() < 0.3
             operation = Operation(len(self.operations), key, peer.name, self.now, deletes)
@@ -208,7 +218,7 @@ class World:
         shard = shard_of(key)
 
         def done(error, now):
-            self.did["unconfirmed" if error else "writes"] += 1
+            self.counters["unconfirmed" if error else "writes"] += 1
             if error is None:
                 operation.ended = now / SECOND
                 operation.dot = [*peer.sharded._own[shard]][-1]
@@ -223,45 +233,49 @@ class World:
         self.talk._perform(peer)
 
     def get(self, peer, key, check=None):
-        full = encode_key(key)
-        each = shard_of(full), full
-        mine = [o for o in self.operations if (o.key, o.by) == (key, peer.name) and o.ended]
-        mine = [o for o in mine if o.dot in peer.sharded._own.get(each[0], ())][-1:]
-        known, began = self.known(key), self.now
+        encoded_key = encode_key(key)
+        location = shard_of(encoded_key), encoded_key
+        own_writes = [o for o in self.operations if (o.key, o.by) == (key, peer.name) and o.ended]
+        own_writes = [o for o in own_writes if o.dot in peer.sharded._own.get(location[0], ())][-1:]
+        known, began = self.required_put(key), self.now
 
         def done(found, now):
-            self.did["reads"] += 1
-            one = found.get(each)
-            if one is None or (one.kind < ABSENT_OR_FOUND and one.value is None):
-                self.did["out of reach"] += 1
+            self.counters["reads"] += 1
+            result = found.get(location)
+            if result is None or (result.kind < ABSENT_OR_FOUND and result.value is None):
+                self.counters["unreachable"] += 1
                 if check is not None:
                     self.problems.append(
-                        f"{now / SECOND:.2f}: {key} is out of reach of {peer.name}"
+                        f"{now / SECOND:.2f}: {key} is unreachable from {peer.name}"
                     )
                 return
-            number = None if one.value is None else unpack(one.value)
+            number = None if result.value is None else unpack(result.value)
             if check is not None and self.is_older(key, number, check):
                 self.problems.append(f"{peer.name} reads {number} after {check}")
-            if one.kind == OWN and mine and self.is_older(key, number, mine[0]):
-                self.problems.append(f"{now / SECOND:.2f}: own {mine[0]} was followed by {number}")
+            if result.kind == OWN and own_writes and self.is_older(key, number, own_writes[0]):
+                self.problems.append(
+                    f"{now / SECOND:.2f}: own {own_writes[0]} was followed by {number}"
+                )
             deleted = any(o.key == key and o.deletes for o in self.operations)
-            if known is not None and number is None and not deleted and self.calm <= began:
+            if known is not None and number is None and not deleted and self.quiet_since <= began:
                 self.problems.append(f"{now / SECOND:.2f}: {peer.name} does not find {known}")
 
-        peer.sharded.get([each], self.talk.now + 5 * SECOND, self.talk.now, done)
+        peer.sharded.get([location], self.talk.now + 5 * SECOND, self.talk.now, done)
         peer._settle(self.talk.now)
         self.talk._perform(peer)
 
-    def known(self, key):
-        """A put that nobody has deleted, and that all have to find."""
-        if any(self.groups.values()) or self.now - self.calm < SPREAD:
+    def required_put(self, key):
+        """Return an acknowledged, undeleted put of `key` that every member must find, or None."""
+        if any(self.groups.values()) or self.now - self.quiet_since < PROPAGATION_DELAY_S:
             return None
         old = [o for o in self.operations if o.key == key and o.ended is not None]
-        old = [o for o in old if o.ended < self.now - SPREAD]
+        old = [o for o in old if o.ended < self.now - PROPAGATION_DELAY_S]
         return old[0] if old and not any(o.deletes for o in old) else None
 
     def is_older(self, key, number, last):
-        """Whether what was read is from before an operation. Concurrent ones may win."""
+        """Return whether the value read predates operation `last`. Concurrent operations may
+        win.
+        """
         found = (
             [o for o in self.operations if o.key == key and o.deletes]
             if number is None
@@ -269,44 +283,46 @@ class World:
         )
         return all(o is not last and o.ended is not None and o.ended < last.began for o in found)
 
-    # The end.
+    # Final checks.
 
     def finish(self):
-        """All is quiet: whole copies at the holders, all the same, and nowhere else."""
+        """Heal all faults, then check that exactly the holders have complete, identical
+        replicas.
+        """
         self.groups, self.talk.loss, self.talk.resumes = {}, 0, {}
-        self.cut()
+        self.apply_partition()
         for name in self.disk:
             if name not in self.talk.peers and name not in self.gone:
                 self.boot(name)
         for _ in range(4):
             self.talk.run(10)
-            self.tell_of_gone()
-        up = self.up()
+            self.force_out_departed()
+        running = self.running()
         for number in range(SHARDS):
-            holders = sorted(up[0].shards.placement.holders(number))
-            copies = {p.name: p.shards.copies[number] for p in up if number in p.shards.copies}
+            holders = sorted(running[0].shards.placement.holders(number))
+            copies = {p.name: p.shards.copies[number] for p in running if number in p.shards.copies}
             if sorted(copies) != holders or not all(copy.whole for copy in copies.values()):
                 there = {name: copy.whole for name, copy in copies.items()}
                 self.problems.append(f"shard {number} is at {there}, and should be at {holders}")
                 break
             if len({copy.shard.summary() for copy in copies.values()}) > 1:
-                self.problems.append(f"the copies of shard {number} differ")
+                self.problems.append(f"the replicas of shard {number} differ")
                 break
-        for peer in up:
+        for peer in running:
             for key, last in self.acked.items():
                 self.get(peer, key, last)
         self.talk.run(6)
 
 
-def play(seed, copies=2, seconds=60):
+def run_seed(seed, copies=2, seconds=60):
     world = World(seed, copies)
     end = world.now + seconds
     while world.now < end and not world.problems:
         for _ in range(world.random.randint(1, 4)):
-            world.use()
+            world.run_operation()
         world.talk.run(world.random.uniform(0.02, 0.4))
         if world.random.random() < 0.15:
-            world.harm()
+            world.inject_fault()
     if not world.problems:
         world.finish()
     return world
@@ -314,11 +330,11 @@ def play(seed, copies=2, seconds=60):
 
 if __name__ == "__main__":
     first, last = map(int, sys.argv[1].split(":"))
-    copies, did, failed = int(sys.argv[2]) if len(sys.argv) > 2 else 2, Counter(), 0
+    copies, counters, failed = int(sys.argv[2]) if len(sys.argv) > 2 else 2, Counter(), 0
     for seed in range(first, last):
-        world = play(seed, copies)
-        did += world.did
+        world = run_seed(seed, copies)
+        counters += world.counters
         failed += bool(world.problems)
         for problem in world.problems[:2]:
             print(f"seed {seed}: {problem}", flush=True)
-    print(f"{last - first} runs with {copies} copies, {failed} failed: {dict(did)}")
+    print(f"{last - first} runs with {copies} copies, {failed} failed: {dict(counters)}")

@@ -1,8 +1,8 @@
-"""Random runs with sharded maps keep what was promised; many more of them run by hand."""
+"""Runs a sample of the randomized sharding scenarios. See `adversary.py` for larger sweeps."""
 
 import pytest
 
-from tests.gossip.sharding.adversary import play
+from tests.gossip.sharding.adversary import run_seed
 
 
 @pytest.mark.parametrize(
@@ -13,8 +13,8 @@ from tests.gossip.sharding.adversary import play
     ],
 )
 @pytest.mark.timeout(300)
-def test_what_was_promised_holds(seed, copies, seconds):
-    world = play(seed, copies, seconds)
+def test_sharded_map_guarantees_hold_under_random_faults(seed, copies, seconds):
+    world = run_seed(seed, copies, seconds)
     assert not world.problems
-    assert world.did["writes"] > 50
-    assert world.did["reads"] > 50
+    assert world.counters["writes"] > 50
+    assert world.counters["reads"] > 50
