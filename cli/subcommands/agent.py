@@ -1,4 +1,7 @@
-"""The verbs `agent`, which runs one, and `config`, which looks at its settings."""
+"""The `agent` subcommand, which runs an agent, and `config`, which inspects its settings.
+
+The flags are generated from the fields in `node/settings.py`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import argparse
 import logging
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,136 +18,89 @@ from coterie.cli.output import print_json, print_table, rows_of
 from coterie.cli.subcommands.common import Subparsers, add_group, add_output, pair
 from coterie.node.errors import ConfigError
 from coterie.node.redaction import without_passwords
+from coterie.node.settings import OPTIONS, Option, Syntax
 
 if TYPE_CHECKING:
     from coterie.node.config import Config
 
 
-SETTINGS = {
-    "--config FILE": "TOML; flags and COTERIE_* override it",
-    "--name": "the member's name (default: the host's name)",
-    "--application NAME": (
-        "find the processes of this application on this machine: `Config.local` in Python"
-    ),
-    "--bind HOST:PORT": "UDP (default 127.0.0.1:7847)",
-    "--cluster NAME": "the cluster's name: members of others are never taken in",
-    "--handover SECONDS": (
-        "wait so long, when leaving, for a member that holds all data (default 0)"
-    ),
-    "--copies N": "at how many members each entry of a sharded map is (default 2)",
-    "--shard-weight NUMBER": (
-        "how much of them this member holds, compared with others; 0: nothing (default 1)"
-    ),
-    "--advertise HOST[:PORT]": (
-        "where others reach this member, if its address or port is translated on the way"
-    ),
-    "--join HOST:PORT": "addresses of members to join through; file:///PATH for a file with some",
-    "--secret-file FILE": "the output of `coterie keygen`",
-    "--data-dir DIR": "keep the state here, across restarts",
-    "--disk-key-file FILE": "seal what --data-dir keeps: the output of `coterie keygen`",
-    "--http HOST:PORT|unix:PATH": (
-        "TCP, a Unix socket, or both with a comma between them (default 127.0.0.1:7848)"
-    ),
-    "--http-cert FILE": "serve HTTPS with this certificate (PEM)",
-    "--http-key FILE": "its key (default: in the file of --http-cert)",
-    "--http-client-ca FILE": "answer only clients with a certificate of these authorities",
-    "--http-tokens FILE": "ask clients for a token: the lines that `coterie token new` prints",
-    "--health HOST:PORT": "answer probes here too, also those of other machines: 0.0.0.0:7849",
-    "--dns HOST:PORT": "answer DNS questions for services (without an address: 127.0.0.1:8600)",
-    "--consul HOST:PORT": (
-        "answer Consul's clients, over HTTPS too if there is --http-cert (without an address:"
-        " 127.0.0.1:8500)"
-    ),
-    "--hide-services-after TIME": (
-        "list the services of a failed member for so long, as critical (default 1h)"
-    ),
-    "--audit FILE": "note in this file who changed what over HTTP",
-    "--log-format text|json": "what is written for each event (default text)",
-    "--traces": "send spans to where the variables OTEL_* say",
-    "--tag KEY=VALUE": "a tag that other members see",
-    "--on-query TOPIC=COMMAND": (
-        "answer `coterie query TOPIC` with what this command prints: load=uptime"
-    ),
-    "--on-event TOPIC=COMMAND": (
-        "run this command at each `coterie event TOPIC`, with the payload on its stdin"
-    ),
-    "--command-timeout SECONDS": (
-        "end commands of --on-query and --on-event after this time (default 300)"
-    ),
-    "--expected N|NAME,…": "members that a majority is counted of (default: all met)",
-    "--profile": "timings for lan (default), wan, or local: one machine",
-    "--fault-injection": "allow PUT /v1/faults",
-    "--dev": "a throw-away member: any free UDP port, an own secret, local timings",
+FLAG_ARGUMENTS: Mapping[Syntax, dict[str, Any]] = {
+    # A default of None lets the file and the environment apply when the flag is absent.
+    Syntax.SWITCH: {"action": "store_true", "default": None},
+    Syntax.LIST: {"action": "extend", "nargs": "+"},
+    Syntax.PAIRS: {"action": "append", "type": pair},
+    Syntax.COMMANDS: {"action": "append", "type": partial(pair, form="TOPIC=COMMAND")},
 }
-"""The options of an agent, each with what it takes, and its help."""
+"""Extra arguments for `add_argument`, by the syntax of the setting."""
 
-SWITCH = {"action": "store_true", "default": None}
-COMMANDS = {"action": "append", "type": partial(pair, form="TOPIC=COMMAND")}
-OPTIONS: Mapping[str, dict[str, Any]] = {
-    "--join": {"action": "extend", "nargs": "+"},
-    "--dns": {"nargs": "?", "const": "127.0.0.1"},
-    "--consul": {"nargs": "?", "const": "127.0.0.1"},
-    "--traces": SWITCH,
-    "--tag": {"action": "append", "type": pair},
-    "--on-query": COMMANDS,
-    "--on-event": COMMANDS,
-    "--fault-injection": SWITCH,
-    "--dev": SWITCH,
+FLAGS = {
+    f"{name}_file" if option.syntax is Syntax.SECRET else name: option
+    for name, option in OPTIONS.items()
+    if option.has_flag
 }
-"""What else `argparse` needs to know of some."""
+"""The options that have a flag, by their keyword argument of `Config.load`."""
 
 
 def add(subparsers: Subparsers) -> None:
-    text = "run a member on this machine, until Ctrl-C or SIGTERM"
+    text = "run a member on this host until Ctrl-C or SIGTERM"
     agent = subparsers.add_parser("agent", help=text)
     _add_settings(agent)
     agent.set_defaults(run=run_agent)
-    actions = add_group(subparsers, "config", "look at the settings that an agent would have")
+    actions = add_group(subparsers, "config", "inspect the settings that an agent would use")
     for name, action, text in (
-        ("show", run_show, "print each setting and where it is from"),
-        ("check", run_check, "tell what is wrong with the settings and their files"),
+        ("show", run_show, "print each setting and its source"),
+        ("check", run_check, "validate the settings and the files they refer to"),
     ):
-        described = f"{text}; takes the options of `coterie agent`"
-        parser = actions.add_parser(name, help=described, description=described)
+        description = f"{text}; takes the options of `coterie agent`"
+        parser = actions.add_parser(name, help=description, description=description)
         _add_settings(parser)
         parser.set_defaults(run=action)
         if action is run_show:
             add_output(parser, None)
 
 
-def _add_settings(agent: argparse.ArgumentParser) -> None:
-    for option, text in SETTINGS.items():
-        flag, _, metavar = option.partition(" ")
-        options: dict[str, Any] = {"metavar": metavar} if metavar else {}
-        agent.add_argument(flag, help=text, **(options | OPTIONS.get(flag, {})))
+def _add_settings(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--config", metavar="FILE", help="TOML file; flags and COTERIE_* variables override it"
+    )
+    for key, option in FLAGS.items():
+        kwargs = dict(FLAG_ARGUMENTS.get(option.syntax, {}))
+        if option.metavar is not None:
+            kwargs["metavar"] = option.metavar
+        if option.implicit is not None:
+            kwargs |= {"nargs": "?", "const": option.implicit}
+        flag = option.flag or f"--{key.replace('_', '-')}"
+        parser.add_argument(flag, dest=key, help=option.summary, **kwargs)
+    parser.add_argument(
+        "--dev",
+        help="run a throwaway member: any free UDP port, a random secret, the local profile",
+        **FLAG_ARGUMENTS[Syntax.SWITCH],
+    )
 
 
 def run_agent(args: argparse.Namespace) -> int:
     from coterie.agent.daemon import log_to_stderr, run
-    from coterie.node.config import misspelt
+    from coterie.node.config_loading import misspelt
 
-    read = partial(_loaded, args.config, _given(args))
-    config = read()
+    # The agent calls this again to reload its settings on SIGHUP.
+    load = partial(_load_config, args.config, _settings_from_flags(args))
+    config = load()
     log_to_stderr(config.log_format)
     for message in misspelt():
         logging.getLogger("coterie").warning("%s", message.text, extra=message.extra)
-    run(config, read)
+    run(config, load)
     return 0
 
 
 def run_show(args: argparse.Namespace) -> int:
-    """Print the settings without secrets and passwords."""
-    from coterie.node.config import Config, sources
+    """Print each setting and its source, with secrets and passwords redacted."""
+    from coterie.node.config_loading import setting_sources
 
-    config = _configured(args)
-    found = sources(args.config, **_given(args))
+    config = _config_from_args(args)
+    sources = setting_sources(args.config, **_settings_from_flags(args))
     rows = [
-        (
-            entry.name,
-            _shown(entry.name, getattr(config, entry.name)),
-            found.get(entry.name, "default"),
-        )
-        for entry in fields(Config)
+        (name, _redact(name, getattr(config, name)), sources.get(name, "default"))
+        for name in OPTIONS
     ]
     if args.output == "json":
         print_json({name: {"value": value, "from": source} for name, value, source in rows})
@@ -158,34 +114,34 @@ def run_show(args: argparse.Namespace) -> int:
     return 0
 
 
-def _shown(name: str, value: Any) -> Any:
-    if name in ("secret", "disk_key"):
+def _redact(name: str, value: Any) -> Any:
+    if OPTIONS[name].syntax is Syntax.SECRET:
         return None if value is None else "(hidden)"
     return str(value) if isinstance(value, Path) else without_passwords(value)
 
 
 def run_check(args: argparse.Namespace) -> int:
-    """Read all that an agent reads before it starts, and print what it would warn of."""
+    """Read everything that an agent reads at startup, and print the warnings it would log."""
     from coterie.cli.diagnosis.offline_checks import check_directory, forbidden, heard, warnings
 
-    with heard() as said:
-        config = _configured(args)
-        found = warnings(config)
+    with heard() as logged:
+        config = _config_from_args(args)
+        problems = warnings(config)
         check_directory(config)
-        found += forbidden(config)
-    found += said
-    for sentence in found:
-        print(f"coterie: {sentence}", file=sys.stderr)
-    if not found:
-        print("the settings are good")
-    return 1 if found else 0
+        problems += forbidden(config)
+    problems += logged
+    for problem in problems:
+        print(f"coterie: {problem}", file=sys.stderr)
+    if not problems:
+        print("the settings are valid")
+    return 1 if problems else 0
 
 
-def _configured(args: argparse.Namespace) -> Config:
-    return _loaded(args.config, _given(args))
+def _config_from_args(args: argparse.Namespace) -> Config:
+    return _load_config(args.config, _settings_from_flags(args))
 
 
-def _loaded(file: str | None, options: Mapping[str, Any]) -> Config:
+def _load_config(file: str | None, options: Mapping[str, Any]) -> Config:
     from coterie.node.config import Config
     from coterie.node.network.addresses import HTTP_PORT
 
@@ -193,32 +149,37 @@ def _loaded(file: str | None, options: Mapping[str, Any]) -> Config:
     return config if config.http else replace(config, http=f"127.0.0.1:{HTTP_PORT}")
 
 
-def _given(args: argparse.Namespace) -> dict[str, Any]:
-    from coterie.node.config import SECRET_FILES, Config, parse_expected, with_numbers
+def _settings_from_flags(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the settings on the command line as keyword arguments for `Config.load`."""
     from coterie.node.key_derivation import new_secret
 
-    throw_away: dict[str, Any] = {}
-    if args.dev:
-        throw_away = {"bind": "127.0.0.1:0", "profile": "local", "secret": new_secret()}
-    names = {*SECRET_FILES, *(field.name for field in fields(Config))}
-    given = {key: each for key, each in vars(args).items() if key in names and each is not None}
-    if "secret_file" in given or "application" in given:
-        throw_away.pop("secret", None)
-    if args.expected is not None:
-        given["expected"] = parse_expected(args.expected)
-    for option in ("on_query", "on_event"):
-        if (pairs := getattr(args, option)) is not None:
-            given[option] = _commands(option, pairs)
-    if args.tag is not None:
-        given["tags"] = dict(args.tag)
-    return throw_away | with_numbers(given)
+    settings = {
+        key: _parse_flag(key, option, value)
+        for key, option in FLAGS.items()
+        if (value := getattr(args, key)) is not None
+    }
+    if not args.dev:
+        return settings
+    defaults = {"bind": "127.0.0.1:0", "profile": "local"}
+    if "secret_file" not in settings and "application" not in settings:
+        defaults["secret"] = new_secret()
+    return defaults | settings
 
 
-def _commands(setting: str, pairs: Sequence[tuple[str, str]]) -> dict[str, str]:
-    """Commands by topic, which has one of each kind."""
+def _parse_flag(key: str, option: Option, value: Any) -> Any:
+    if option.syntax is Syntax.PAIRS:
+        return dict(value)
+    if option.syntax is Syntax.COMMANDS:
+        return _commands_by_topic(key, value)
+    return option.convert(value)
+
+
+def _commands_by_topic(setting: str, pairs: Sequence[tuple[str, str]]) -> dict[str, str]:
+    """Convert (topic, command) pairs to a dict. Raise `ConfigError` for a duplicate topic."""
     commands = dict(pairs)
     if len(commands) < len(pairs):
         topics = [topic for topic, _ in pairs]
-        twice = next(topic for topic in topics if topics.count(topic) > 1)
-        raise ConfigError(setting, f"{twice!r} has two commands", remedy="sh -c 'one; other'")
+        duplicate = next(topic for topic in topics if topics.count(topic) > 1)
+        remedy = "combine them with sh -c 'first; second'"
+        raise ConfigError(setting, f"{duplicate!r} has two commands", remedy=remedy)
     return commands

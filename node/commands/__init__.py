@@ -1,1 +1,1 @@
-"""Runs commands of users, and ends them with all their processes."""
+"""Runs user-defined commands, and terminates them together with their child processes."""

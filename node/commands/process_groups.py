@@ -1,4 +1,4 @@
-"""Signals for a command and the processes that it has started: they are one process group."""
+"""Signals the process group of a command, which includes all processes that the command started."""
 
 from __future__ import annotations
 
@@ -8,30 +8,32 @@ import subprocess
 import time
 from contextlib import suppress
 
-POLL_SECONDS = 0.02
-"""Seconds between two looks whether a process group has ended."""
+POLL_INTERVAL_SECONDS = 0.02
 
 
-def reach(group: int, number: int = 0) -> bool:
-    """Send a signal to the processes of a group; whether there are any."""
-    if not number:
-        with suppress(ChildProcessError):  # process 1 of a container gets the children of others
+def reach(group: int, signum: int = 0) -> bool:
+    """Send `signum` to a process group, and return whether the group has any processes."""
+    if not signum:
+        # As PID 1 in a container, this process inherits orphans. Reap them, or their zombies keep
+        # the group alive.
+        with suppress(ChildProcessError):
             os.waitpid(-group, os.WNOHANG)
     try:
-        os.killpg(group, number)
-    except (ProcessLookupError, PermissionError):  # as of another user, whom we cannot end
+        os.killpg(group, signum)
+    except (ProcessLookupError, PermissionError):
+        # Processes of another user cannot be signaled, so do not wait for them.
         return False
     return True
 
 
 def end(process: subprocess.Popen[bytes], kill_after: float) -> None:
-    """End a process and the group that it leads: with SIGTERM, and when that does not help within
-    so many seconds, with SIGKILL.
+    """Terminate the process group of `process`: SIGTERM, then SIGKILL after `kill_after`
+    seconds.
     """
-    for ending in (signal.SIGTERM, signal.SIGKILL):
+    for signum in (signal.SIGTERM, signal.SIGKILL):
         if process.poll() is not None and not reach(process.pid):
             return
-        reach(process.pid, ending)
+        reach(process.pid, signum)
         deadline = time.monotonic() + kill_after
         while (process.poll() is None or reach(process.pid)) and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
+            time.sleep(POLL_INTERVAL_SECONDS)

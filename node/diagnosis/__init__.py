@@ -1,1 +1,1 @@
-"""What an operator learns of an agent: events of the log, traces, findings of the doctor."""
+"""Diagnostics for operators: process statistics, reachability and tracing."""

@@ -1,4 +1,4 @@
-"""What each member tells others of its process, for `coterie doctor` and `coterie top`."""
+"""The process statistics that members report for `coterie doctor` and `coterie top`."""
 
 from __future__ import annotations
 
@@ -13,34 +13,35 @@ from typing import Any
 from coterie.gossip import Peer
 
 VITALS = "coterie.vitals"
-"""The topic of the query that asks members for them. Its payload is the question's own padding, and
-as many bytes are added to the answer."""
+"""The topic of the query for process statistics. Its payload is padding, and the response is padded
+by the same number of bytes.
+"""
 
-PADDING_MAX = 640
-"""Bytes that leave room for the rest, up to 145, in an answer, which has up to 800."""
+MAX_PADDING_BYTES = 640
+"""A response holds at most 800 bytes, and its other fields take up to 145."""
 
 
 def vitals(peer: Peer, padding: object = b"") -> dict[str, Any]:
-    """The clock, and counts since the start. Times are in nanoseconds."""
+    """Return the wall-clock time and the counters since startup. Times are in nanoseconds."""
     statistics, late = peer.statistics(), peer.lateness
-    more = min(len(padding), PADDING_MAX) if isinstance(padding, bytes) else 0
+    padding_bytes = min(len(padding), MAX_PADDING_BYTES) if isinstance(padding, bytes) else 0
     return {
         "clock": time.time_ns(),
         "cpu": time.process_time_ns(),
-        "memory": memory(),
+        "memory": resident_memory(),
         "late": late.total,
         "timers": sum(late.counts),
         "sent": statistics.datagrams_sent,
         "received": statistics.datagrams_received,
         "entries": len(peer.store.entries),
         "writes": peer.store.context.last(peer.store.replica),
-        "padding": bytes(more),
+        "padding": bytes(padding_bytes),
     }
 
 
-def memory() -> int:
-    """The bytes of memory that this process has; where the system does not tell, the most that it
-    had.
+def resident_memory() -> int:
+    """Return the resident set size in bytes, or its peak if the OS does not report the current
+    size.
     """
     with suppress(OSError, ValueError):
         pages = Path("/proc/self/statm").read_text("ascii").split()[1]

@@ -1,4 +1,4 @@
-"""Diagnostics: why a member was suspected, and which members do not reach which others."""
+"""Explains why a member was suspected, and reports which members cannot reach each other."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from coterie.node.durations import NS
 from coterie.node.messaging import Answers
 
 REACH = "coterie.reach"
-"""The topic of the query that asks a member which others it does not reach."""
+"""The topic of the query that asks each member for the members that it cannot reach."""
 
-ROOM = 700
-"""Bytes of names in one answer, which has to fit into a datagram."""
+MAX_NAMES_BYTES = 700
+"""The space for member names in a response, which must fit into one datagram."""
 
 
 def case_object(case: Case, now: int) -> dict[str, Any]:
-    """A suspicion as JSON. Times are in seconds before now."""
+    """Convert a suspicion record to JSON. Times are in seconds before `now`."""
     began, ended = (now - case.began) / NS, None if case.ended is None else (now - case.ended) / NS
     return {
         "incarnation": case.incarnation,
@@ -28,37 +28,37 @@ def case_object(case: Case, now: int) -> dict[str, Any]:
         "verdict": case.verdict or None,
         "rtt": case.rtt,
         "health": case.health,
-        "words": in_words(case, now),
+        "words": describe_suspicion(case, now),
     }
 
 
-def in_words(case: Case, now: int) -> str:
-    """A suspicion in one sentence."""
+def describe_suspicion(case: Case, now: int) -> str:
+    """Describe a suspicion record in a single sentence."""
     began = (now - case.began) / NS
     accusers = ", ".join(
         f"{name} (refused by its host)" if refused else name for name, refused in case.accusers
     )
-    first = f"{began:.1f} s ago {case.name} (incarnation {case.incarnation}) was suspected"
-    link = "no round trip to it was known" if case.rtt is None else f"{case.rtt * 1000:.1f} ms away"
-    own = "this agent was well" if not case.health else f"this agent's own health was {case.health}"
+    summary = f"{began:.1f} s ago {case.name} (incarnation {case.incarnation}) was suspected"
+    rtt_text = "RTT unknown" if case.rtt is None else f"RTT {case.rtt * 1000:.1f} ms"
+    health_text = f"this agent's local health was {case.health or 'good'}"
     if case.ended is None:
-        end = "and still is"
+        outcome_text = "it is still suspected"
     else:
-        took = (case.ended - case.began) / NS
-        by = f" by the word of {case.verdict}" if case.verdict else ""
-        end = f"{took:.2f} s later it was {case.outcome}{by}"
-    return f"{first}, accused by {accusers}; {end}; {link}, {own}"
+        duration = (case.ended - case.began) / NS
+        by = f" according to {case.verdict}" if case.verdict else ""
+        outcome_text = f"{duration:.2f} s later it was {case.outcome}{by}"
+    return f"{summary}, accused by {accusers}; {outcome_text}; {rtt_text}, {health_text}"
 
 
 def unreached_payload(unreached: Mapping[str, bool]) -> list[Any]:
-    """The answer to a `REACH` query: the members that this one does not reach, as many as fit, and
-    last the number of those left out.
+    """Build the response to a `REACH` query: as many unreachable members as fit, followed by the
+    number of members omitted.
     """
     rows: list[Any] = []
-    room = ROOM
+    remaining = MAX_NAMES_BYTES
     for name, others in unreached.items():
-        room -= len(name.encode()) + 4
-        if room < 0:
+        remaining -= len(name.encode()) + 4
+        if remaining < 0:
             break
         rows.append([name, others])
     return [*rows, len(unreached) - len(rows)]
@@ -67,11 +67,12 @@ def unreached_payload(unreached: Mapping[str, bool]) -> list[Any]:
 async def gather_reachability(
     name: str, unreached: Mapping[str, bool], answers: Answers
 ) -> dict[str, Any]:
-    """Which members do not reach which others, from this member's own table and the answers to a
-    `REACH` query; see `Node.reachability`.
+    """Combine this member's own `unreached` table with the `answers` to a `REACH` query.
+
+    See `Node.reachability` for the format of the result.
     """
     rows = [(name, target, others) for target, others in unreached.items()]
-    more: dict[str, int] = {}
+    omitted: dict[str, int] = {}
     async for answer in answers:
         if answer.responder == name or not isinstance(answer.payload, list):
             continue
@@ -81,9 +82,9 @@ async def gather_reachability(
             if isinstance(pair, list) and len(pair) == 2 and isinstance(pair[0], str)
         ]
         if answer.payload and type(answer.payload[-1]) is int and answer.payload[-1] > 0:
-            more[answer.responder] = answer.payload[-1]
+            omitted[answer.responder] = answer.payload[-1]
     return {
         "unreached": [{"from": a, "to": b, "others": others} for a, b, others in sorted(rows)],
-        "more": more,
+        "more": omitted,
         "silent": sorted(answers.silent),
     }

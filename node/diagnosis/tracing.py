@@ -1,10 +1,10 @@
-"""Spans of what users ask of a node, through OpenTelemetry.
+"""OpenTelemetry spans for the operations that an application requests from a node.
 
-Only a node with the setting `traces` imports this module, so others pay nothing for it. An agent
-sends its spans itself (`agent_traces`). An embedded node uses the provider of its program, and
-without one nothing is recorded.
+This module is imported only if the `traces` setting is on, so it costs nothing otherwise. An agent
+exports its own spans (`agent/diagnosis/agent_traces.py`). An embedded node uses the application's
+tracer provider, and records nothing without one.
 
-No span has keys or values of the data.
+Spans never contain keys or values from the data.
 """
 
 from __future__ import annotations
@@ -20,38 +20,38 @@ tracer = trace.get_tracer("coterie")
 
 
 def trace_calls(node: Any) -> None:
-    """Record a span for each `sync` and each query of this `Node`."""
+    """Wrap `sync` and `query` on this `Node` instance so that each call records a span."""
     sync, query = node.sync, node.query
 
-    async def traced_sync(**named: Any) -> None:
-        attributes = {"coterie.acks": str(named.get("acks"))}
+    async def traced_sync(**kwargs: Any) -> None:
+        attributes = {"coterie.acks": str(kwargs.get("acks"))}
         with tracer.start_as_current_span("sync", attributes=attributes) as span:
             try:
-                await sync(**named)
+                await sync(**kwargs)
             except Exception as error:
                 span.set_attribute("error.type", type(error).__qualname__)
                 raise
 
-    async def traced_query(topic: str, *args: Any, **named: Any) -> Answers:
+    async def traced_query(topic: str, *args: Any, **kwargs: Any) -> Answers:
         if topic.startswith(INTERNAL):
-            return await query(topic, *args, **named)  # type: ignore[no-any-return]
+            return await query(topic, *args, **kwargs)  # type: ignore[no-any-return]
         span = tracer.start_span(f"query {topic}")
         with trace.use_span(span):
-            answers = await query(topic, *args, **named)
-        _end_with(answers, span)
+            answers = await query(topic, *args, **kwargs)
+        _end_span_on_close(answers, span)
         return answers  # type: ignore[no-any-return]
 
     vars(node).update(sync=traced_sync, query=traced_query)
 
 
-def _end_with(answers: Answers, span: trace.Span) -> None:
-    """End a span when all answers are there, or nobody reads them any more."""
+def _end_span_on_close(answers: Answers, span: trace.Span) -> None:
+    """End `span` when `answers` is closed or garbage-collected."""
     reference = weakref.ref(answers)
 
     def close(silent: tuple[str, ...] = ()) -> None:
-        found = reference()
-        if found is not None:
-            Answers.close(found, silent)
+        target = reference()
+        if target is not None:
+            Answers.close(target, silent)
         span.set_attribute("coterie.silent", len(silent))
         end()
 

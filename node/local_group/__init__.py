@@ -1,1 +1,1 @@
-"""The processes of one application on one machine."""
+"""Local groups: the processes of one application on one host, as set up by `Config.local`."""

@@ -1,12 +1,13 @@
-"""Tells of processes that have ended, as soon as the system knows it.
+"""Detects that a process of the group has exited, as soon as the OS knows.
 
-Each process of a group has a named pipe in the folders of the group, which it holds open for as
-long as it runs. Nothing is written to it. The others have it open for reading, and the system wakes
-them when no process holds it any more: also that of a process in another container, and not that of
-one that only stands still. Nothing wakes them before that.
+Each process creates a named pipe in the group's runtime directories and keeps it open for as long
+as it runs, without ever writing to it. The other processes open the pipe for reading, and the OS
+wakes them with EOF when its last writer is gone. This works across containers, needs no polling,
+and never mistakes a paused process for a dead one.
 
-A process that ends in order removes its pipes first, since it has said itself that it leaves. Those
-of one that was killed are removed by the next one that starts.
+On a graceful shutdown, a process removes its pipes before closing them, because it has already
+announced that it is leaving. The pipes of a killed process are removed by the next process to
+start.
 """
 
 from __future__ import annotations
@@ -22,142 +23,154 @@ import trio
 
 from coterie.node.node_lock import uninterrupted
 
-PREFIX = "runs-"
-"""What begins the name of a pipe, before the replica of its process."""
+PIPE_PREFIX = "runs-"
+"""A pipe's name is this prefix followed by the replica ID of its process."""
 
-WATCHED_MAX = 64
-"""The most processes that one watches, each with an open file. Of more, it watches those that
-follow it in the order of their pipes, so that each is watched by as many."""
+MAX_WATCHED_PROCESSES = 64
+"""Each watched process costs a file descriptor. In a larger group, a process watches only its
+successors in the circular order of pipe names, so every process has the same number of watchers.
+"""
 
 
 @uninterrupted
-class Pipes:
-    """The pipes of one application, as this process sees and holds them."""
+class ExitWatcher:
+    """Owns this process's pipes, and watches the pipes of the rest of its group."""
 
-    def __init__(self, folders: Callable[[], Iterable[Path]]) -> None:
-        """`folders()` are those that the processes of the application share."""
-        self._folders = folders
+    def __init__(self, get_directories: Callable[[], Iterable[Path]]) -> None:
+        """Watch the runtime directories that `get_directories` returns."""
+        self._get_directories = get_directories
         self._name = ""
         self._held: dict[int, Path] = {}
-        """Our own, by file descriptor. Those that were deleted stay open: others may have them."""
+        """This process's pipes, by file descriptor. Deleted pipes stay open, because other
+        processes may still be watching them.
+        """
         self._watched: dict[str, int] = {}
         self._selector = DefaultSelector()
         self._changed = trio.Event()
-        _pipes.add(self)
+        _watchers.add(self)
 
-    def hold(self, replica: str) -> None:
-        """Show that the process with this replica runs, in each folder that does not show it."""
-        self._name = PREFIX + replica
-        for folder in self._folders():
-            with suppress(OSError):  # not every file system has pipes: then members have to probe
-                if (folder / self._name).exists():
+    def create_pipes(self, replica: str) -> None:
+        """Create the pipe for `replica` in every directory that does not have it."""
+        self._name = PIPE_PREFIX + replica
+        for directory in self._get_directories():
+            # Some file systems do not support named pipes. Members then rely on probes to detect
+            # the exit.
+            with suppress(OSError):
+                if (directory / self._name).exists():
                     continue
-                _clean(folder)
-                path = folder / f"new-{replica}"
+                _remove_stale_pipes(directory)
+                path = directory / f"new-{replica}"
                 os.mkfifo(path, 0o600)
-                self._held[os.open(path, os.O_RDWR | os.O_NONBLOCK)] = folder / self._name
-                path.rename(folder / self._name)  # so it is never there without its process
+                self._held[os.open(path, os.O_RDWR | os.O_NONBLOCK)] = directory / self._name
+                # Rename the pipe only once it is open, so that it is never visible without a
+                # writer.
+                path.rename(directory / self._name)
 
-    async def run(self, has_ended: Callable[[str], object]) -> None:
-        """Call `has_ended` with the replica of each process that ends, for ever."""
+    async def run(self, on_exit: Callable[[str], object]) -> None:
+        """Call `on_exit` with the replica ID of each process that is killed. Runs until
+        cancelled.
+        """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._look_on)
+            nursery.start_soon(self._rescan_loop)
             while True:
                 await trio.lowlevel.wait_readable(self._selector.fileno())
-                for replica in self._ended():
-                    has_ended(replica)
+                for replica in self._collect_killed():
+                    on_exit(replica)
 
-    def look(self) -> None:
-        """A process may have started: look which are there, at the next switch of tasks."""
+    def rescan(self) -> None:
+        """Schedule a rescan of the directories, because a process may have started."""
         self._changed.set()
 
-    async def _look_on(self) -> None:
+    async def _rescan_loop(self) -> None:
         while True:
             self._changed = trio.Event()
             self._watch()
             await self._changed.wait()
 
     def _watch(self) -> None:
-        """Watch the processes that follow this one."""
-        there: dict[str, Path] = {}
-        for folder in self._folders():
+        """Update the set of watched pipes to this process's successors."""
+        paths: dict[str, Path] = {}
+        for directory in self._get_directories():
             with suppress(OSError):
-                there |= {name: folder / name for name in _names(folder)}
-        there.pop(self._name, None)
+                paths |= {name: directory / name for name in _pipe_names(directory)}
+        paths.pop(self._name, None)
         watched: dict[str, int] = {}
-        for name in sorted(there, key=lambda name: (name < self._name, name)):
-            with suppress(OSError):  # it has just been removed, or we may open no more files
-                file = self._watched.get(name)
-                if file is None and (file := _open(there[name])) is not None:
-                    self._selector.register(file, EVENT_READ, there[name])
-                if file is not None:
-                    watched[name] = file
-            if len(watched) == WATCHED_MAX:
+        for name in sorted(paths, key=lambda name: (name < self._name, name)):
+            # The pipe may have just been removed, or this process may be out of file descriptors.
+            with suppress(OSError):
+                fd = self._watched.get(name)
+                if fd is None and (fd := _open_if_alive(paths[name])) is not None:
+                    self._selector.register(fd, EVENT_READ, paths[name])
+                if fd is not None:
+                    watched[name] = fd
+            if len(watched) == MAX_WATCHED_PROCESSES:
                 break
         for name in self._watched.keys() - watched.keys():
-            self._forget(name)
+            self._unwatch(name)
         self._watched = watched
 
-    def _ended(self) -> list[str]:
-        """The replicas of the processes that have ended without removing their pipes."""
+    def _collect_killed(self) -> list[str]:
+        """Return the replica IDs of the processes that exited without removing their pipes."""
         paths: list[Path] = [key.data for key, _ in self._selector.select(0)]
         for path in paths:
-            self._forget(path.name)
-        self.look()  # others follow now
-        return [path.name.removeprefix(PREFIX) for path in paths if path.exists()]
+            self._unwatch(path.name)
+        # The set of successors has changed.
+        self.rescan()
+        return [path.name.removeprefix(PIPE_PREFIX) for path in paths if path.exists()]
 
-    def _forget(self, name: str) -> None:
-        file = self._watched.pop(name)
-        self._selector.unregister(file)
-        os.close(file)
+    def _unwatch(self, name: str) -> None:
+        fd = self._watched.pop(name)
+        self._selector.unregister(fd)
+        os.close(fd)
 
     def close(self) -> None:
-        """End in order."""
+        """Remove and close this process's pipes, which signals a graceful exit."""
         for path in self._held.values():
             with suppress(OSError):
                 path.unlink()
-        self.forsake()
+        self.close_descriptors()
 
-    def forsake(self) -> None:
-        """Let go of all files, as a forked child has to: its parent goes on with them."""
-        for file in (*self._held, *self._watched.values()):
-            os.close(file)
+    def close_descriptors(self) -> None:
+        """Close all descriptors but leave the pipes in place, as a forked child must."""
+        for fd in (*self._held, *self._watched.values()):
+            os.close(fd)
         self._held, self._watched = {}, {}
         self._selector.close()
 
 
-def _names(folder: Path) -> list[str]:
-    return [name for name in os.listdir(folder) if name.startswith(PREFIX)]
+def _pipe_names(directory: Path) -> list[str]:
+    return [name for name in os.listdir(directory) if name.startswith(PIPE_PREFIX)]
 
 
-def _clean(folder: Path) -> None:
-    """Remove the pipes of processes that were killed."""
-    for name in _names(folder):
+def _remove_stale_pipes(directory: Path) -> None:
+    """Remove the pipes left behind by killed processes."""
+    for name in _pipe_names(directory):
         with suppress(FileNotFoundError):
-            file = _open(folder / name)
-            if file is None:
-                (folder / name).unlink()
+            fd = _open_if_alive(directory / name)
+            if fd is None:
+                (directory / name).unlink()
             else:
-                os.close(file)
+                os.close(fd)
 
 
-def _open(path: Path) -> int | None:
-    """A pipe, open for reading; None when no process holds it."""
-    file = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+def _open_if_alive(path: Path) -> int | None:
+    """Open a pipe for reading. Returns None if the pipe has no writer."""
+    fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
     try:
-        os.read(file, 1)
-    except BlockingIOError:  # a process could still write
-        return file
-    os.close(file)
+        os.read(fd, 1)
+    except BlockingIOError:
+        # The read would have returned EOF if there were no writer.
+        return fd
+    os.close(fd)
     return None
 
 
-_pipes: WeakSet[Pipes] = WeakSet()
+_watchers: WeakSet[ExitWatcher] = WeakSet()
 
 
 def _after_fork() -> None:
-    for pipes in list(_pipes):
-        pipes.forsake()
+    for watcher in list(_watchers):
+        watcher.close_descriptors()
 
 
 os.register_at_fork(after_in_child=_after_fork)

@@ -1,7 +1,7 @@
-"""The group of a node: the processes of its application on this machine.
+"""A node's membership in its local group: the processes of its application on this host.
 
-`Config.local` makes such a node. It takes its name, its part of the data directory and the secret
-from its place in the group (`places.py`), and calls the processes that run.
+`Config.local` configures such a node. Its slot in the group (`slots.py`) determines its name and
+its data subdirectory. The group also provides the secret and the addresses to join through.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from coterie.gossip.identity import SEED_BYTES
 from coterie.node.config import Config, HostName, place_of
 from coterie.node.errors import StartError
 from coterie.node.key_derivation import cluster_key
-from coterie.node.local_group.exit_watch import Pipes
-from coterie.node.local_group.runtime_dirs import folder_name
+from coterie.node.local_group.exit_watch import ExitWatcher
+from coterie.node.local_group.runtime_dirs import directory_name
 from coterie.node.local_group.shared_data_dir import Parts
-from coterie.node.local_group.slots import Places, Secret
+from coterie.node.local_group.slots import Secret, Slots
 from coterie.node.local_group.well_known_port import CommonPort
 from coterie.node.log_events import log_event
 from coterie.node.network.addresses import text_of
@@ -30,74 +30,79 @@ from coterie.node.node_lock import uninterrupted
 
 log = logging.getLogger("coterie")
 
-NO_DIRECTORY = b"no directory"
-"""Keeps the keys of members without a data directory apart from those that earlier releases made in
-the same way and put into directories."""
+KEY_SEED_PERSONALIZATION = b"no directory"
+"""The BLAKE2b personalization for the keys of members without a data directory. It separates them
+from the keys that earlier releases derived in the same way and stored in data directories.
+"""
 
-LOOK = 2.0
-"""Seconds between two looks at the files of the group. Shorter finds sooner that they were deleted,
-and costs an idle process more.
+CHECK_INTERVAL_SECONDS = 2.0
+"""The interval between checks of the group's files. A shorter interval repairs deleted files
+sooner, but uses more CPU in an idle process.
 """
 
 
-Call = Callable[[Found], object]
-HandOn = Callable[[Config], Awaitable[None]]
+OnSeeds = Callable[[Found], object]
+HandOff = Callable[[Config], Awaitable[None]]
 
 
 @uninterrupted
 class Group:
-    """One node's part in its group."""
+    """Registers a node in its local group, and keeps the registration current."""
 
     def __init__(self, config: Config) -> None:
-        assert config.application is not None, "a group is that of an application"
-        self._given = config
-        self._cluster = config.cluster or folder_name(config.application)
-        self._places = Places(config.application)
-        self._pipes = Pipes(self._places.folders)
-        self._has_ended: Callable[[str], object] = lambda _: None
-        self._parts = None
+        assert config.application is not None, "a local group requires an application"
+        self._config = config
+        self._cluster = config.cluster or directory_name(config.application)
+        self._slots = Slots(config.application)
+        self._exit_watcher = ExitWatcher(self._slots.directories)
+        self._on_exit: Callable[[str], object] = lambda _: None
+        self._data_dir = None
         if config.data_dir is not None:
-            self._parts = Parts(place_of(config.data_dir), config.disk_secrets)
+            self._data_dir = Parts(place_of(config.data_dir), config.disk_secrets)
         self._secret: Secret | None = None
-        self._written: Address | None = None
-        self._troubled = False
+        self._written_address: Address | None = None
+        self._has_warned = False
         self.key_seed: bytes | None = None
-        """Makes the key of a member that got its name here."""
+        """The seed of the member's identity key, if the name was derived from the slot."""
         self.joins: list[Address] = []
-        """The members of the group to call, until one has answered."""
+        """The addresses of the group members to send join requests to, until one responds."""
 
     async def enter(self, address: Address) -> Config:
-        """Take a place for the node at this address, and return its settings. `StartError` when
-        this user has no folder for it.
+        """Take a slot for the node at `address`, and return the node's effective settings.
+
+        Raises `StartError` if this user has no usable runtime directory.
         """
-        async with self._places.gate():
-            self._secret = self._places.secret(None)
-            if self._parts is None:
-                self._places.take(address, lambda _: True)
+        async with self._slots.startup_lock():
+            self._secret = self._slots.secret(None)
+            if self._data_dir is None:
+                self._slots.take(address, lambda _: True)
             else:
-                self._places.take(address, self._parts.take, self._parts.numbers())
-                self._parts.seal()  # others would pass over a part that is being sealed
-            # Read after our own address was written: of two that start without the gate, one sees
-            # the other.
-            self.joins = self._places.others()
-        self._written = address
-        given, name = self._given, self._given.name
+                self._slots.take(address, self._data_dir.take, self._data_dir.numbers())
+                # Encrypt under the startup lock, because a starting process would skip a
+                # subdirectory that is locked for encryption.
+                self._data_dir.seal()
+            # Read the addresses only after writing ours. If two processes start without the startup
+            # lock, at least one of them then sees the other.
+            self.joins = self._slots.other_addresses()
+        self._written_address = address
+        config, name = self._config, self._config.name
         if isinstance(name, HostName):
-            name = name.numbered(self._places.number)
-            if self._parts is None:
-                # One process has this name at a time. The next one is the same member, restarted:
-                # otherwise the others would keep the name for one that was killed, until it has
-                # failed. A part of a data directory has a key of its own, wherever it is used.
+            name = name.numbered(self._slots.number)
+            if self._data_dir is None:
+                # Only one process has this name at a time, so derive the key from the name and
+                # treat the next process as a restart of the same member. Otherwise, the name would
+                # stay reserved for a killed process until it is declared failed. A data
+                # subdirectory needs none of this, because it stores its own key.
                 key = self._secret.text[:64]
                 self.key_seed = blake2b(
-                    name.encode(), key=key, digest_size=SEED_BYTES, person=NO_DIRECTORY
+                    name.encode(), key=key, digest_size=SEED_BYTES, person=KEY_SEED_PERSONALIZATION
                 ).digest()
         return replace(
-            given,
+            config,
             name=name,
-            secret=self._secret.text if given.secret is None else given.secret,
+            secret=self._secret.text if config.secret is None else config.secret,
             cluster=self._cluster,
-            data_dir=None if self._parts is None else self._parts.path(self._places.number),
+            data_dir=None if self._data_dir is None else self._data_dir.path(self._slots.number),
         )
 
     async def run(
@@ -105,88 +110,99 @@ class Group:
         peer: Peer,
         ports: Sequence[CommonPort],
         is_alone: Callable[[], bool],
-        call: Call,
-        hand_on: HandOn,
+        on_seeds: OnSeeds,
+        hand_off: HandOff,
     ) -> None:
-        """Keep the place for ever, so that newcomers find this node. Hold the common `ports` of the
-        machine when no other does. `hand_on` runs a member with the settings that it gets, until
-        another one holds its data.
+        """Keep the slot files intact so that new processes find this node, until cancelled.
+
+        This also serves each well-known port in `ports` while no other process does, and recovers
+        orphaned data subdirectories. `on_seeds` receives changes to the addresses to join through.
+        `hand_off` runs a member with the given settings until another member has its data.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._pipes.run, self._has_ended)
+            nursery.start_soon(self._exit_watcher.run, self._on_exit)
             for port in ports:
-                nursery.start_soon(port.run, self._places)
-            if self._parts is not None:
-                nursery.start_soon(self._bring_in, self._parts, peer, hand_on)
+                nursery.start_soon(port.run, self._slots)
+            if self._data_dir is not None:
+                nursery.start_soon(self._recover_orphans, self._data_dir, peer, hand_off)
             while True:
-                await trio.sleep(LOOK)
+                await trio.sleep(CHECK_INTERVAL_SECONDS)
                 unanswered = bool(self.joins) and is_alone()
-                if unanswered or self._places.changed or peer.address != self._written:
-                    await self._renew(peer, call)
-                elif self.joins:  # others have them, and their ports will be those of others
-                    call(Found([], self.joins))
+                if unanswered or self._slots.changed or peer.address != self._written_address:
+                    await self._renew(peer, on_seeds)
+                elif self.joins:
+                    # The node has joined. Forget the addresses, because unrelated processes may
+                    # reuse these ephemeral ports.
+                    on_seeds(Found([], self.joins))
                     self.joins = []
 
-    async def _bring_in(self, parts: Parts, peer: Peer, hand_on: HandOn) -> None:
-        """Bring in what only unused parts of the data directory hold."""
+    async def _recover_orphans(self, shared_dir: Parts, peer: Peer, hand_off: HandOff) -> None:
+        """Recover the data that exists only in orphaned subdirectories."""
 
         async def run(number: int) -> None:
             member = Config(
                 name=HostName.own().numbered(number),
-                bind=text_of(self._given.bind_addresses, port=0),
+                bind=text_of(self._config.bind_addresses, port=0),
                 join=[str(peer.address)],
-                secret=self._given.secret or (self._secret and self._secret.text),
+                secret=self._config.secret or (self._secret and self._secret.text),
                 cluster=self._cluster,
-                data_dir=parts.path(number),
-                disk_key=self._given.disk_key,
-                profile=self._given.profile,
-                shard_weight=0,  # it hands its shards over
+                data_dir=shared_dir.path(number),
+                disk_key=self._config.disk_key,
+                profile=self._config.profile,
+                # A weight of 0 makes the member hand off all of its shards.
+                shard_weight=0,
             )
-            await hand_on(member)
+            await hand_off(member)
 
-        await parts.bring_in(peer.context, run)
+        await shared_dir.recover_orphans(peer.context, run)
 
-    async def _renew(self, peer: Peer, call: Call) -> None:
-        """Write again what was deleted, and call processes that are not known as members."""
-        former = self._secret
+    async def _renew(self, peer: Peer, on_seeds: OnSeeds) -> None:
+        """Recreate deleted files, and send join requests to processes that are not yet members."""
+        previous = self._secret
         try:
-            async with self._places.gate():
-                self._secret = self._places.secret(former)
-                self._places.renew(peer.address)
-                self._pipes.hold(peer.store.replica)
-                found = self._places.others()
+            async with self._slots.startup_lock():
+                self._secret = self._slots.secret(previous)
+                self._slots.renew(peer.address)
+                self._exit_watcher.create_pipes(peer.store.replica)
+                found = self._slots.other_addresses()
         except StartError as error:
-            if not self._troubled:
+            if not self._has_warned:
                 log.warning(
                     "new processes may not find this one: %s",
                     error,
                     extra=log_event("group.hidden", "reason"),
                 )
-            self._troubled = True
+            self._has_warned = True
             return
-        self._written, self._troubled = peer.address, False
-        if self._given.secret is None and former is not None and self._secret.text != former.text:
-            # Two secrets were made, because the folders were deleted or the gate was not kept.
+        self._written_address, self._has_warned = peer.address, False
+        if (
+            self._config.secret is None
+            and previous is not None
+            and self._secret.text != previous.text
+        ):
+            # The group generated two secrets, because its directories were deleted or the startup
+            # lock timed out. Switch to the older secret.
             peer.change_secret(cluster_key(self._secret.text, self._cluster))
         members = {member.address for member in peer.members()}
         gone = [address for address in self.joins if address not in found]
         self.joins = [address for address in found if address not in members]
-        call(Found(self.joins, gone))
+        on_seeds(Found(self.joins, gone))
 
-    def show(self, peer: Peer, has_ended: Callable[[str], object]) -> None:
-        """Have the others notice when this process ends; to be called before they know of it.
-        `has_ended` gets the replica of each of them that is killed.
+    def show(self, peer: Peer, on_exit: Callable[[str], object]) -> None:
+        """Set up exit detection. Call this before other members learn about this node.
+
+        `on_exit` receives the replica ID of each process in the group that is killed.
         """
-        self._has_ended = has_ended
-        self._pipes.hold(peer.store.replica)
+        self._on_exit = on_exit
+        self._exit_watcher.create_pipes(peer.store.replica)
 
     def look(self) -> None:
-        """The member table has changed: perhaps a process has started."""
-        self._pipes.look()
+        """Rescan for new processes. Call this when the member table changes."""
+        self._exit_watcher.rescan()
 
     def close(self) -> None:
-        """Release the place."""
-        if self._parts is not None:
-            self._parts.close()
-        self._pipes.close()
-        self._places.close()
+        """Release the slot and the data subdirectory."""
+        if self._data_dir is not None:
+            self._data_dir.close()
+        self._exit_watcher.close()
+        self._slots.close()

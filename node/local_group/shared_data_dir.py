@@ -1,9 +1,9 @@
-"""The parts of a data directory that the processes of a group share.
+"""Shares one data directory among the processes of a local group.
 
-Each process has a part of its own, `1`, `2`, …, and keeps `1.lock` locked beside it. Where fewer
-run than before, a part has no process, and it may hold a write that had not reached any other. One
-process, which has locked `unused.lock`, looks for such parts. For each with something new it runs a
-member until another one holds that data.
+Each process uses its own subdirectory (`1`, `2`, …) and holds the matching lock file (`1.lock`). If
+fewer processes run than before, some subdirectories are orphaned, and an orphan may hold writes
+that never reached another member. The process that holds `unused.lock` scans for orphans. For each
+orphan with unreplicated data, it runs a temporary member until another member has that data.
 """
 
 from __future__ import annotations
@@ -20,86 +20,97 @@ import trio
 from coterie.crdt import BoundedCounter, CausalContext, CrdtError, HybridClock, Store
 from coterie.gossip.persistence import Persistence
 from coterie.node.errors import NodeError
-from coterie.node.local_group.slots import Folder, identity
+from coterie.node.local_group.slots import LockDirectory, file_fingerprint
 from coterie.node.log_events import log_event
 from coterie.node.node_lock import uninterrupted
-from coterie.node.storage.disk import FILE, LOG, is_used, read_records, unsealed
+from coterie.node.storage.disk import FILE, WAL_FILE, is_used, read_records, unsealed
 
 log = logging.getLogger("coterie")
 
-SETTLED = 5.0
-"""Seconds after the start of a node before it looks at the parts: those that start with it have
-taken theirs."""
+FIRST_SCAN_DELAY_SECONDS = 5.0
+"""The delay before the first scan, which lets processes that start together claim their
+subdirectories.
+"""
 
-AGAIN = 60.0
-"""Seconds between two looks at the parts that have changed."""
+SCAN_INTERVAL_SECONDS = 60.0
 
-PART = re.compile("(fork-)?[0-9]+")
-"""The names of parts. Those of forked processes are in the directory of the first one."""
+SUBDIR_PATTERN = re.compile("(fork-)?[0-9]+")
+"""Matches the names of subdirectories. Those of forked children are inside their parent's
+directory.
+"""
 
-TROUBLES = (OSError, sqlite3.Error, CrdtError, NodeError, RuntimeError)
-"""Errors after which a part is left as it is. trio raises the last one if no thread can start."""
+RECOVERY_ERRORS = (OSError, sqlite3.Error, CrdtError, NodeError, RuntimeError)
+"""Errors after which a subdirectory is skipped. trio raises `RuntimeError` if it cannot start a
+thread.
+"""
 
 
-Context = Callable[[], CausalContext]
-Run = Callable[[int], Awaitable[None]]
+GetContext = Callable[[], CausalContext]
+RunMember = Callable[[int], Awaitable[None]]
 
 
 @uninterrupted
 class Parts:
-    """The parts of one directory, as one process sees them."""
+    """One process's view of a shared data directory."""
 
     def __init__(self, directory: Path, secrets: Sequence[bytes] = ()) -> None:
-        """The first of these secrets seals the parts."""
+        """Manage `directory`. The first of `secrets` encrypts its subdirectories."""
         self._directory = directory
         self._secrets = secrets
-        self._locks = Folder(directory)
+        self._locks = LockDirectory(directory)
         self._seen: dict[Path, object] = {}
-        """The unused parts, as they were when nothing in them was new."""
+        """The fingerprint of each orphan at its last inspection, so that unchanged orphans are
+        skipped.
+        """
         self._number = 0
 
     def take(self, number: int) -> bool:
-        """Take the part of this number; False when another process has it."""
-        with suppress(OSError):  # `Disk` says what is wrong with the directory
+        """Claim subdirectory `number`. Returns False if another process is using it."""
+        with suppress(OSError):  # `Disk` reports problems with the directory.
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             if not self._locks.lock(f"{number}.lock"):
                 return False
-            if is_used(self.path(number)):  # by a node without an application
+            # A node without an application may be using the subdirectory without its lock file.
+            if is_used(self.path(number)):
                 self._locks.release(f"{number}.lock")
                 return False
         self._number = number
         return True
 
     def path(self, number: int) -> Path:
-        """The directory of a part. 0 is the whole one: a node without an application may have left
-        its data there.
+        """Return the path of subdirectory `number`.
+
+        0 stands for the data directory itself, where a node without an application may have left
+        data.
         """
         return self._directory / str(number) if number else self._directory
 
     def seal(self) -> None:
-        """Seal what earlier starts have left in parts that no process uses, but for the own one,
-        which its `Disk` seals. `StartError`, and nothing changes, when a key is missing for any
-        part, also when there is no secret.
+        """Encrypt the orphaned subdirectories. This process's own `Disk` encrypts its subdirectory.
+
+        Raises `StartError` before changing anything if the key of any subdirectory is missing, even
+        if no disk key is configured.
         """
         names = []
-        with suppress(OSError):  # `Disk` says what is wrong with the directory
+        with suppress(OSError):  # `Disk` reports problems with the directory.
             names = sorted(path.name for path in self._directory.iterdir())
-        parts = [self._directory / name for name in names if PART.fullmatch(name)]
-        for part in unsealed([self._directory, *parts], self._secrets):
-            if part != self.path(self._number):
-                self._seal(part)
+        subdirs = [self._directory / name for name in names if SUBDIR_PATTERN.fullmatch(name)]
+        for subdir in unsealed([self._directory, *subdirs], self._secrets):
+            if subdir != self.path(self._number):
+                self._encrypt(subdir)
 
-    def _seal(self, part: Path) -> None:
-        lock = f"{part.name}.lock"  # its next process has it before it opens the part
-        is_numbered = part.name.isdecimal() and part != self._directory
+    def _encrypt(self, subdir: Path) -> None:
+        # A process takes this lock before it opens the subdirectory.
+        lock = f"{subdir.name}.lock"
+        is_numbered = subdir.name.isdecimal() and subdir != self._directory
         if is_numbered and not self._locks.lock(lock):
             return
         try:
-            read_records(part, self._secrets)
-        except TROUBLES as error:
+            read_records(subdir, self._secrets)
+        except RECOVERY_ERRORS as error:
             log.warning(
-                "%s has no process, and cannot be sealed: %s",
-                part,
+                "cannot encrypt unused directory %s: %s",
+                subdir,
                 error,
                 extra=log_event("data.part_unusable", "path", "reason"),
             )
@@ -107,77 +118,87 @@ class Parts:
             if is_numbered:
                 self._locks.release(lock)
 
-    async def bring_in(self, context: Context, run: Run) -> None:
-        """Look for unused parts for ever. `context` gives what this node has seen, and `run` runs a
-        member with a part until another one holds its data.
+    async def recover_orphans(self, context: GetContext, run: RunMember) -> None:
+        """Recover data from orphaned subdirectories, until cancelled.
+
+        `context` returns this node's causal context. `run` runs a member on a subdirectory until
+        another member has its data.
         """
-        await trio.sleep(SETTLED)
+        await trio.sleep(FIRST_SCAN_DELAY_SECONDS)
         while True:
             numbers: list[int] = []
-            with suppress(OSError):  # the node itself notices when its directory is gone
+            # The node's own `Disk` reports a deleted directory.
+            with suppress(OSError):
                 numbers = self.numbers() if self._locks.lock("unused.lock") else []
             async with trio.open_nursery() as nursery:
-                for number in numbers:  # at once: a shard may need the copies of several
-                    nursery.start_soon(self._look_at, number, context, run)
-            await trio.sleep(AGAIN)
+                # Recover concurrently, because a shard may need replicas from several
+                # subdirectories.
+                for number in numbers:
+                    nursery.start_soon(self._recover_orphan, number, context, run)
+            await trio.sleep(SCAN_INTERVAL_SECONDS)
 
     def numbers(self) -> list[int]:
-        """The parts of other processes that have data, in order."""
+        """Return the numbers of the other subdirectories that have a database, in ascending
+        order.
+        """
         names = list[str]()
-        with suppress(OSError):  # `Disk` says what is wrong with the directory
+        with suppress(OSError):  # `Disk` reports problems with the directory.
             names = [path.name for path in self._directory.iterdir()]
         numbers = [0, *sorted(int(name) for name in names if name.isdecimal())]
         return [n for n in numbers if n != self._number and (self.path(n) / FILE).exists()]
 
-    async def _look_at(self, number: int, context: Context, run: Run) -> None:
-        part, lock = self.path(number), f"{number}.lock"
-        if _state_of(part) == self._seen.get(part) or not self._locks.lock(lock):
+    async def _recover_orphan(self, number: int, context: GetContext, run: RunMember) -> None:
+        subdir, lock = self.path(number), f"{number}.lock"
+        if _database_fingerprint(subdir) == self._seen.get(subdir) or not self._locks.lock(lock):
             return
         try:
-            found = await trio.to_thread.run_sync(_look_into, part, self._secrets)
+            found = await trio.to_thread.run_sync(_inspect, subdir, self._secrets)
             if found is None:
                 return
-            held, has_more = found
-            if has_more or not context().covers(held):
+            stored_context, needs_handoff = found
+            if needs_handoff or not context().covers(stored_context):
                 log.info(
-                    "%s has no process, and something that others lack: bringing in",
-                    part,
+                    "recovering unreplicated data from unused directory %s",
+                    subdir,
                     extra=log_event("data.part_found", "path"),
                 )
                 await run(number)
-        except TROUBLES as error:
+        except RECOVERY_ERRORS as error:
             log.warning(
-                "%s has no process, and cannot be brought in: %s",
-                part,
+                "cannot recover data from unused directory %s: %s",
+                subdir,
                 error,
                 extra=log_event("data.part_unusable", "path", "reason"),
             )
         finally:
             self._locks.release(lock)
-        self._seen[part] = _state_of(part)
+        self._seen[subdir] = _database_fingerprint(subdir)
 
     def close(self) -> None:
-        """Release the part."""
+        """Release this process's subdirectory."""
         self._locks.release()
-        self._number = 0  # the next run takes its place anew
+        # If the node is restarted, it claims a subdirectory again.
+        self._number = 0
 
 
-def _state_of(part: Path) -> object:
-    """What changes with each write to the state there."""
-    return identity(part / FILE), identity(part / LOG)
+def _database_fingerprint(subdir: Path) -> object:
+    """Return a value that changes with every write to the database in `subdir`."""
+    return file_fingerprint(subdir / FILE), file_fingerprint(subdir / WAL_FILE)
 
 
-def _look_into(part: Path, secrets: Sequence[bytes]) -> tuple[CausalContext, bool] | None:
-    """What the state in this part has seen, and whether there is more that only a member with this
-    part can hand on: rights of bounded counters, and shards. None while a process uses it.
+def _inspect(subdir: Path, secrets: Sequence[bytes]) -> tuple[CausalContext, bool] | None:
+    """Return the causal context stored in `subdir`, and whether there is anything to hand off.
+
+    Shards and the rights of bounded counters can be handed off only by a member that runs on this
+    subdirectory. Returns None while another process is using it.
     """
-    records = read_records(part, secrets)
+    records = read_records(subdir, secrets)
     if records is None:
         return None
     store, persistence = Store("reader", HybridClock()), Persistence(records)
     has_shards = bool(persistence.take_shards())
     persistence.load_into(store)
-    former = persistence.former_replicas()
+    previous = persistence.former_replicas()
     counters = (counter for counter in store.every(BoundedCounter) if counter is not None)
-    has_rights = any(counter.rights_of(replica) for counter in counters for replica in former)
+    has_rights = any(counter.rights_of(replica) for counter in counters for replica in previous)
     return store.context, has_shards or has_rights

@@ -1,17 +1,18 @@
-"""The files by which the processes of one application on one machine find each other.
+"""Lock files through which the processes of an application on one host discover each other.
 
-Each process has a *place* in its group: the lowest free number. It keeps the file of that name
-locked as long as it runs, and writes its address there. The system releases the lock of a process
-that is killed. So a newcomer knows all that run, and none of them has to live on.
+Each process takes a *slot* in its group: the lowest free number. It keeps the file with that name
+locked while it runs, and writes its address into the file. The OS releases the lock when the
+process dies, so a new process can always list the live processes, and the group needs no
+coordinator.
 
-    gate       locked for a moment by a process that starts
-    secret     the secret of the group, as `coterie keygen` prints it
-    1, 2, …    the places
-    port-…     locked by the member that listens at the common port: see `common_port.py`
-    runs-…     the pipe of each process, by which others notice its end: see `named_pipes.py`
+    gate       the startup lock, held briefly while a process takes a slot
+    secret     the group's secret, in the format of `coterie keygen`
+    1, 2, …    the slots
+    port-…     locked by the member that serves a well-known port; see `well_known_port.py`
+    runs-…     a named pipe per process, for exit detection; see `exit_watch.py`
 
-A group has these files in several folders (`group_folders.py`). A process writes to all that it can
-use, and reads all. What was deleted is written again by those that run.
+These files are mirrored in several directories (`runtime_dirs.py`). A process reads and writes
+every directory that it can use, and running processes recreate deleted files.
 """
 
 from __future__ import annotations
@@ -31,280 +32,302 @@ from coterie.gossip import Address
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.node.errors import StartError
 from coterie.node.key_derivation import as_key, new_secret
-from coterie.node.local_group.runtime_dirs import group_folders, login_folder, make_private
+from coterie.node.local_group.runtime_dirs import group_directories, login_directory, make_private
 from coterie.node.node_lock import in_forks, uninterrupted
 
-GATE_PATIENCE = 1.0
-"""Seconds that a process waits for the gate. It is locked for about a millisecond, unless the
-process that holds it was stopped. Then the others go on without it: the worst is a place that is
-passed over, or a second secret, and the older secret wins.
+STARTUP_LOCK_TIMEOUT_SECONDS = 1.0
+"""How long to wait for the startup lock. It is normally held for about a millisecond, so a timeout
+means that its holder is paused. Proceeding without the lock is safe: at worst, a slot is skipped or
+a second secret is generated, and the older secret wins.
 """
 
-GATE_PAUSE = 0.002
-"""Seconds between two tries of the gate."""
+STARTUP_LOCK_RETRY_SECONDS = 0.002
 
-PLACES_MAX = MAX_MEMBERS
-"""The most processes of a group: a cluster has no more members."""
+MAX_SLOTS = MAX_MEMBERS
+"""A group cannot be larger than a cluster."""
 
 ADDRESS_BYTES = 96
-"""The size of an address in its file. It never changes, so a reader sees all of it or nothing."""
+"""Addresses are padded to this fixed size, so that a reader never sees a partial address."""
 
 
 class Secret(NamedTuple):
-    """The secret of a group. The least one wins."""
+    """The secret of a group. Secrets sort by age, and the oldest wins."""
 
-    made: int
-    """When it was made, in nanoseconds since 1970: the time of its file."""
+    created_ns: int
+    """The creation time in nanoseconds since the Unix epoch, stored as the file's mtime."""
     text: bytes
 
 
-class Folder:
-    """One folder of a group, and the files that this process keeps locked there."""
+class LockDirectory:
+    """A directory of the group, and the locks that this process holds in it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._files: dict[str, IO[bytes]] = {}
-        _folders.add(self)
+        _directories.add(self)
 
     def lock(self, name: str) -> bool:
-        """Lock a file until `release`; False when another process has it."""
+        """Lock the file `name` until `release`. Returns False if another process holds the lock."""
         if name not in self._files:
-            file = _locked(self.path / name)
+            file = _try_lock(self.path / name)
             if file is None:
                 return False
             self._files[name] = file
         return True
 
     def release(self, *names: str) -> None:
-        """Release these files, or all."""
+        """Release the locks in `names`, or all locks if no name is given."""
         for name in names or list(self._files):
             if name in self._files:
                 _release(self._files.pop(name))
 
-    def forsake(self) -> None:
-        """Let go of all files in a forked child; the locks stay with its parent."""
+    def detach_after_fork(self) -> None:
+        """Close all files in a forked child without unlocking them, so the parent keeps its
+        locks.
+        """
         while self._files:
             self._files.popitem()[1].close()
 
     def renew(self, number: int) -> None:
-        """Lock the files again that were deleted. If a newcomer has our number here, another file
-        takes the address.
+        """Recreate and lock any deleted files.
+
+        If a new process has taken slot `number` in this directory, use the next free slot instead.
         """
-        for name in self._lost():
+        for name in self._deleted_files():
             self.release(name)
             if not name.isdigit():
                 self.lock(name)
         if not any(map(str.isdigit, self._files)):
             next(n for n in count(number) if self.lock(str(n)))
 
-    def watched(self) -> list[str]:
-        """The files that other processes have to find."""
+    def watched_paths(self) -> list[str]:
+        """Return the paths that must exist for other processes to discover this process."""
         return [f"{self.path}/{name}" for name in ("secret", *self._files)]
 
-    def _lost(self) -> list[str]:
+    def _deleted_files(self) -> list[str]:
         files = self._files.items()
         return [
-            name for name, file in files if identity(self.path / name) != identity(file.fileno())
+            name
+            for name, file in files
+            if file_fingerprint(self.path / name) != file_fingerprint(file.fileno())
         ]
 
-    def write(self, address: str) -> None:
-        """Write the address of this process."""
-        text = f"{address} {network()}".encode().ljust(ADDRESS_BYTES)
+    def write_address(self, address: str) -> None:
+        """Write `address` into this process's slot file."""
+        text = f"{address} {network_namespace()}".encode().ljust(ADDRESS_BYTES)
         for name, file in self._files.items():
             if name.isdigit():
                 os.pwrite(file.fileno(), text, 0)
 
     def addresses(self) -> Iterator[Address]:
-        """The addresses of the other processes that run, in the same network."""
+        """Yield the addresses of the other live processes in the same network namespace."""
         for path in sorted(self.path.iterdir()):
             if not path.name.isdigit() or path.name in self._files:
                 continue
-            file = _locked(path)
+            # A slot that can be locked has no live process.
+            file = _try_lock(path)
             if file is not None:
                 _release(file)
                 continue
-            address, _, where = path.read_bytes().decode(errors="replace").strip().rpartition(" ")
+            address, _, namespace = (
+                path.read_bytes().decode(errors="replace").strip().rpartition(" ")
+            )
             with suppress(ValueError):
-                if where == network():
+                if namespace == network_namespace():
                     yield Address.parse(address)
 
     def secret(self) -> Secret | None:
-        """The secret in this folder; None where there is none, or only a part of one."""
+        """Return the secret in this directory, or None if it is missing or incomplete."""
         try:
             path = self.path / "secret"
-            made, text = path.stat().st_mtime_ns, path.read_bytes().strip()
+            created_ns, text = path.stat().st_mtime_ns, path.read_bytes().strip()
         except OSError:
             return None
-        return None if as_key(text) is None else Secret(made, text)
+        return None if as_key(text) is None else Secret(created_ns, text)
 
-    def share_secret(self, secret: Secret) -> None:
-        """Replace another secret at once, so that no process reads a part of it."""
-        own = self.secret()
-        if own is not None and own.text == secret.text:
+    def store_secret(self, secret: Secret) -> None:
+        """Store `secret` atomically, so that no process reads a partial secret."""
+        current = self.secret()
+        if current is not None and current.text == secret.text:
             return
         path = self.path / f"secret-{os.getpid()}"
         try:
-            with open(path, "wb", opener=_private) as file:
+            with open(path, "wb", opener=_private_opener) as file:
                 file.write(secret.text + b"\n")
-            os.utime(path, ns=(secret.made, secret.made))
+            os.utime(path, ns=(secret.created_ns, secret.created_ns))
             path.replace(self.path / "secret")
         finally:
             path.unlink(missing_ok=True)
 
 
 @uninterrupted
-class Places:
-    """The places of one application, as this process sees and takes them."""
+class Slots:
+    """The slots of an application, across all of its runtime directories."""
 
     def __init__(self, application: str) -> None:
         self.number = 0
-        """The place of this process; 0 before it has one."""
+        """The slot of this process, or 0 before it has taken one."""
         self._application = application
-        self._folders: dict[Path, Folder] = {}
-        self._seen: dict[str, object] = {}
+        self._directories: dict[Path, LockDirectory] = {}
+        self._last_snapshot: dict[str, object] = {}
 
-    def folders(self) -> list[Path]:
-        """The folders that this process can use."""
-        return list(self._folders)
+    def directories(self) -> list[Path]:
+        """Return the runtime directories that this process can use."""
+        return list(self._directories)
 
     @asynccontextmanager
-    async def gate(self) -> AsyncIterator[None]:
-        """Find the folders, and keep other processes from taking places until the end of the block.
-        `StartError` when no folder can be used.
+    async def startup_lock(self) -> AsyncIterator[None]:
+        """Find the usable directories, and hold their startup locks for the duration of the block.
+
+        Raises `StartError` if no directory is usable.
         """
-        deadline = trio.current_time() + GATE_PATIENCE
-        troubles: dict[Path, OSError] = {}
-        paths = group_folders(self._application)
-        for path in self._folders.keys() - paths:
+        deadline = trio.current_time() + STARTUP_LOCK_TIMEOUT_SECONDS
+        errors: dict[Path, OSError] = {}
+        paths = group_directories(self._application)
+        for path in self._directories.keys() - paths:
             self._drop(path)
         known: list[Path] = []
         try:
             for path in paths:
                 try:
                     make_private(path)
-                    if any(map(path.samefile, known)):  # one that is mounted twice
+                    # Skip a directory that is mounted at two paths.
+                    if any(map(path.samefile, known)):
                         continue
                     known.append(path)
-                    folder = self._folders.setdefault(path, Folder(path))
+                    directory = self._directories.setdefault(path, LockDirectory(path))
                     with trio.move_on_at(deadline):
-                        while not folder.lock("gate"):  # noqa: ASYNC110  # there is no event for it
-                            await trio.sleep(GATE_PAUSE)
+                        # A file lock has no event to wait on.
+                        while not directory.lock("gate"):  # noqa: ASYNC110
+                            await trio.sleep(STARTUP_LOCK_RETRY_SECONDS)
                 except OSError as error:
-                    troubles[path] = error
+                    errors[path] = error
                     self._drop(path)
-            self._check(troubles)
+            self._check_usable(errors)
             yield
-            self._seen = self._look()
+            self._last_snapshot = self._snapshot()
         finally:
             self._release("gate")
 
     def secret(self, known: Secret | None) -> Secret:
-        """The secret of the group: the oldest in any folder, or the one `known` here if that is
-        older. It is made where there is none, and all folders have it afterwards.
+        """Agree on the group's secret, write it to every directory, and return it.
+
+        The oldest of the stored secrets and `known` wins. If there is none, a secret is generated.
         """
-        found = [folder.secret() for folder in self._folders.values()]
-        there = [secret for secret in (known, *found) if secret is not None]
-        oldest = min(there) if there else Secret(time.time_ns(), new_secret().encode())
-        self._in_each(lambda folder: folder.share_secret(oldest))
+        found = [directory.secret() for directory in self._directories.values()]
+        candidates = [secret for secret in (known, *found) if secret is not None]
+        oldest = min(candidates) if candidates else Secret(time.time_ns(), new_secret().encode())
+        self._for_each_directory(lambda directory: directory.store_secret(oldest))
         return oldest
 
     def take(
-        self, address: Address, also: Callable[[int], bool], former: Sequence[int] = ()
+        self, address: Address, try_claim: Callable[[int], bool], preferred: Sequence[int] = ()
     ) -> None:
-        """Take the lowest place that is free in all folders, and for which `also` returns True: a
-        `former` one, if there are such.
+        """Take the lowest slot that is free in every directory and that `try_claim` accepts.
+
+        The slots in `preferred` are tried first.
         """
 
-        def is_taken(number: int) -> bool:
+        def try_take(number: int) -> bool:
             if self.lock(str(number)):
-                if also(number):
+                if try_claim(number):
                     return True
                 self._release(str(number))
             return False
 
-        self.number = next(filter(is_taken, (*former, *range(1, PLACES_MAX + 1))), 0)
+        self.number = next(filter(try_take, (*preferred, *range(1, MAX_SLOTS + 1))), 0)
         if not self.number:
-            raise StartError(f"{self._application!r} has {PLACES_MAX:,} processes, and no place")
-        self._in_each(lambda folder: folder.write(str(address)))
+            raise StartError(f"all {MAX_SLOTS:,} process slots of {self._application!r} are taken")
+        self._for_each_directory(lambda directory: directory.write_address(str(address)))
 
     def renew(self, address: Address) -> None:
-        """Take the same place again in folders that are new or were deleted."""
-        self._in_each(lambda folder: folder.renew(self.number))
-        self._in_each(lambda folder: folder.write(str(address)))
+        """Retake this process's slot in directories that are new or were deleted."""
+        self._for_each_directory(lambda directory: directory.renew(self.number))
+        self._for_each_directory(lambda directory: directory.write_address(str(address)))
 
-    def others(self) -> list[Address]:
-        """The addresses of the other processes that run."""
+    def other_addresses(self) -> list[Address]:
+        """Return the addresses of the other live processes."""
         found: dict[Address, None] = {}
-        self._in_each(lambda folder: found.update(dict.fromkeys(folder.addresses())))
+        self._for_each_directory(
+            lambda directory: found.update(dict.fromkeys(directory.addresses()))
+        )
         return list(found)
 
     def lock(self, name: str) -> bool:
-        """Lock a file in all folders; False, and none is locked, when another process has one."""
+        """Lock `name` in every directory or in none. Returns False if another process holds it."""
         locked: list[bool] = []
-        self._in_each(lambda folder: locked.append(all(locked) and folder.lock(name)))
+        self._for_each_directory(
+            lambda directory: locked.append(all(locked) and directory.lock(name))
+        )
         if not all(locked):
             self._release(name)
         return all(locked)
 
     def _release(self, name: str) -> None:
-        for folder in self._folders.values():
-            folder.release(name)
+        for directory in self._directories.values():
+            directory.release(name)
 
     @property
     def changed(self) -> bool:
-        """Whether a file was deleted or replaced since the last `gate`, or the user has logged in.
-        This is asked all the time, so it looks at these files only.
+        """Whether a file was deleted or replaced, or the user logged in, since the last
+        `startup_lock`.
+
+        This is polled frequently, so it checks only those few paths.
         """
-        return any(identity(path) != seen for path, seen in self._seen.items())
+        return any(file_fingerprint(path) != seen for path, seen in self._last_snapshot.items())
 
-    def _look(self) -> dict[str, object]:
-        paths = [path for folder in self._folders.values() for path in folder.watched()]
-        login = login_folder()
-        if identity(login) is None:
+    def _snapshot(self) -> dict[str, object]:
+        paths = [
+            path for directory in self._directories.values() for path in directory.watched_paths()
+        ]
+        login = login_directory()
+        if file_fingerprint(login) is None:
             paths.append(login)
-        return {path: identity(path) for path in paths}
+        return {path: file_fingerprint(path) for path in paths}
 
-    def _in_each(self, act: Callable[[Folder], None]) -> None:
-        """Do this in each folder, and give up those where it fails, as on a full disk."""
-        troubles = {}
-        for path, folder in list(self._folders.items()):
+    def _for_each_directory(self, action: Callable[[LockDirectory], None]) -> None:
+        """Apply `action` to each directory, and drop those where it fails, such as on a full
+        disk.
+        """
+        errors = {}
+        for path, directory in list(self._directories.items()):
             try:
-                act(folder)
+                action(directory)
             except OSError as error:
-                troubles[path] = error
+                errors[path] = error
                 self._drop(path)
-        self._check(troubles)
+        self._check_usable(errors)
 
     def _drop(self, path: Path) -> None:
-        if path in self._folders:
-            self._folders.pop(path).release()
+        if path in self._directories:
+            self._directories.pop(path).release()
 
-    def _check(self, troubles: Mapping[Path, OSError]) -> None:
-        if not self._folders:
-            reasons = [f"{path}: {error.strerror or error}" for path, error in troubles.items()]
+    def _check_usable(self, errors: Mapping[Path, OSError]) -> None:
+        if not self._directories:
+            reasons = [f"{path}: {error.strerror or error}" for path, error in errors.items()]
             raise StartError(
-                f"the processes of {self._application!r} have no folder to find each other",
+                f"the processes of {self._application!r} have no usable runtime directory",
                 why="; ".join(reasons),
-                remedy="XDG_RUNTIME_DIR=DIR, with a directory that this user alone may write",
+                remedy="set XDG_RUNTIME_DIR to a directory that only this user can write to",
             )
 
     def close(self) -> None:
-        """Release the place."""
-        for path in list(self._folders):
+        """Release the slot and all other locks."""
+        for path in list(self._directories):
             self._drop(path)
         self.number = 0
 
 
-_folders = in_forks(Folder.forsake)
+_directories = in_forks(LockDirectory.detach_after_fork)
 
 
-def _private(path: str, flags: int) -> int:
+def _private_opener(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NOFOLLOW, 0o600)
 
 
-def _locked(path: Path) -> IO[bytes] | None:
-    """The file, created if need be and locked until it is closed; None when it is locked."""
-    file = os.fdopen(_private(str(path), os.O_RDWR | os.O_CREAT), "r+b", buffering=0)
+def _try_lock(path: Path) -> IO[bytes] | None:
+    """Create and lock `path` until the file is closed. Returns None if it is already locked."""
+    file = os.fdopen(_private_opener(str(path), os.O_RDWR | os.O_CREAT), "r+b", buffering=0)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -318,19 +341,20 @@ def _locked(path: Path) -> IO[bytes] | None:
 
 def _release(file: IO[bytes]) -> None:
     with file:
-        fcntl.flock(file, fcntl.LOCK_UN)  # a forked process may still have the file open
+        # Unlock explicitly, because a forked child may still have the file open.
+        fcntl.flock(file, fcntl.LOCK_UN)
 
 
-def identity(file: Path | str | int) -> tuple[int, int, int] | None:
-    """What tells a file from the one that replaces it; None when there is none."""
+def file_fingerprint(file: Path | str | int) -> tuple[int, int, int] | None:
+    """Return a value that changes when `file` is modified or replaced, or None if it is missing."""
     try:
-        found = os.stat(file)
+        status = os.stat(file)
     except OSError:
         return None
-    return found.st_dev, found.st_ino, found.st_mtime_ns
+    return status.st_dev, status.st_ino, status.st_mtime_ns
 
 
-def network() -> str:
-    """The network of this process: an address means nothing in that of another container."""
-    found = identity(Path("/proc/self/ns/net"))
-    return str(found[1] if found else 0)
+def network_namespace() -> str:
+    """Return the ID of this process's network namespace. An address is valid only within it."""
+    namespace = file_fingerprint(Path("/proc/self/ns/net"))
+    return str(namespace[1] if namespace else 0)

@@ -1,12 +1,12 @@
-"""The common ports of a machine, where members of other machines call its group.
+"""The well-known ports on which a local group accepts join requests from other hosts.
 
-The members of a group have any free ports, which other machines cannot know. So one of them also
-listens at a port that follows from the name of the cluster, and one at the usual port, 7847, if no
-other program has that. When it ends, another one takes its port over. Callers try both ports: so
-several applications can be on the same machines, and agents and members of earlier releases, which
-know the usual port alone, are still met there.
+Group members bind ephemeral ports, which other hosts cannot know. One member therefore also listens
+on a port derived from the cluster name, and one member listens on the default port, 7847, if it is
+free. When such a member exits, another takes over its port. Joining members try both ports. The
+derived port lets several applications share the same hosts, and the default port keeps the group
+reachable for agents and earlier releases, which know only that port.
 
-These ports are for calls only: members announce their own ones.
+These ports serve only join requests. Members advertise their own ports.
 """
 
 from __future__ import annotations
@@ -18,46 +18,57 @@ from contextlib import suppress
 from hashlib import blake2b
 
 import trio
+from coterie.node.network_namespace.addresses import GOSSIP_PORT, split_join
+from coterie.node.network_namespace.udp import (
+    allow_takeover,
+    bind,
+    is_everywhere,
+    is_local,
+    is_loopback,
+)
 
 from coterie.gossip import Address, Peer
 from coterie.gossip.members.reconnect import CommonPorts
 from coterie.node.errors import StartError
-from coterie.node.local_group.slots import Places, network
+from coterie.node.local_group.slots import Slots, network_namespace
 from coterie.node.log_events import log_event
-from coterie.node.network.addresses import GOSSIP_PORT, split_join
-from coterie.node.network.udp import bind, is_everywhere, is_local, is_loopback, lent
 from coterie.node.node_lock import in_forks
 
 log = logging.getLogger("coterie")
 
-LOOK = 0.8
-"""Seconds between two tries to hold a port: it is taken over within a second."""
+RETRY_INTERVAL_SECONDS = 0.8
+"""The interval between attempts to acquire a port, chosen so that failover takes under a second."""
 
-GRACE = 3 * LOOK
-"""Seconds for which the port of another program has to be free before this node takes it: time for
-another process of that application, whose agents may call there."""
+TAKEOVER_GRACE_SECONDS = 3 * RETRY_INTERVAL_SECONDS
+"""How long a port that another program held must stay free before this node takes it. This leaves
+time for another process of that application to take over, since its agents may join through the
+port.
+"""
 
-OWN_PORTS = range(20_000, 30_000)
-"""The ports of applications: below those that systems give to clients, and seldom used by other
-programs."""
+APPLICATION_PORTS = range(20_000, 30_000)
+"""The range for derived ports. It is below the ephemeral range and rarely used by other
+programs.
+"""
 
-Receive = Callable[[socket.socket, bytes, Address], None]
+OnDatagram = Callable[[socket.socket, bytes, Address], None]
 
 
 def common_ports(cluster: str, join: Sequence[str] = ()) -> CommonPorts:
-    """The usual port, and that of an application. Users choose the latter by addresses to join that
-    all have the same one.
+    """Return the default port and the application's own port.
+
+    The application's port is derived from `cluster`, unless all addresses in `join` specify the
+    same non-default port.
     """
-    named = {split_join(address)[1] for address in join}
-    if len(named) == 1 and not named & {0, GOSSIP_PORT}:
-        return CommonPorts(GOSSIP_PORT, named.pop())
+    seed_ports = {split_join(address)[1] for address in join}
+    if len(seed_ports) == 1 and not seed_ports & {0, GOSSIP_PORT}:
+        return CommonPorts(GOSSIP_PORT, seed_ports.pop())
     text = cluster.encode(errors="surrogatepass")
     number = int.from_bytes(blake2b(text, digest_size=8, person=b"coterie port").digest(), "big")
-    return CommonPorts(GOSSIP_PORT, OWN_PORTS[number % len(OWN_PORTS)])
+    return CommonPorts(GOSSIP_PORT, APPLICATION_PORTS[number % len(APPLICATION_PORTS)])
 
 
 class CommonPort:
-    """Listens at one common port whenever no other member of the group does."""
+    """Listens on one well-known port whenever no other member of the group does."""
 
     def __init__(
         self,
@@ -65,110 +76,123 @@ class CommonPort:
         peer: Peer,
         ports: CommonPorts,
         port: int,
-        receive: Receive,
-        opened: Callable[[int], None],
+        on_datagram: OnDatagram,
+        on_open: Callable[[int], None],
     ) -> None:
-        """`bound` is where the socket of the node is bound, and `port` one of the two `ports`.
-        `receive` takes datagrams that arrived there, with the socket; `opened` is called once this
-        node has the port.
+        """Prepare to listen on `port`, which is one of `ports`, at the host of `bound`.
+
+        `on_datagram` receives each datagram with its socket and source. `on_open` is called once
+        this node has acquired the port.
         """
         self._bound_at = bound
         self._ports = ports
         self._port = port
-        self._receive = receive
-        self._opened = opened
+        self._on_datagram = on_datagram
+        self._on_open = on_open
         self._peer = peer
         self.is_open = False
 
-    async def run(self, places: Places) -> None:
-        """Hold the port as soon as it is free, for ever."""
-        name = network() if self._port == self._ports.usual else f"{self._port}-{network()}"
-        while not _is_ours(places, f"port-{name}"):  # noqa: ASYNC110  # no event for a lock
-            await trio.sleep(LOOK)
+    async def run(self, slots: Slots) -> None:
+        """Acquire the port as soon as it is free, and serve it until cancelled."""
+        name = (
+            network_namespace()
+            if self._port == self._ports.usual
+            else f"{self._port}-{network_namespace()}"
+        )
+        # A file lock has no event to wait on.
+        while not _try_lock_port(slots, f"port-{name}"):  # noqa: ASYNC110
+            await trio.sleep(RETRY_INTERVAL_SECONDS)
+        # If the node's main socket already has the port, only hold the lock.
         if self._bound_at.port == self._port:
             await trio.sleep_forever()
         with await self._bind() as sock:
             _sockets.add(sock)
             log.info(
-                "listening for other machines: gossip=%s",
+                "listening for other hosts: gossip=%s",
                 Address(*sock.getsockname()[:2]),
                 extra=log_event("agent.listening", "address"),
             )
             self.is_open = True
-            self._opened(self._port)
+            self._on_open(self._port)
             while True:
                 await trio.lowlevel.wait_readable(sock)
-                with suppress(OSError):  # of a datagram that was refused
+                # An ICMP error for an earlier datagram can make `recvfrom` fail.
+                with suppress(OSError):
                     datagram, source = sock.recvfrom(65536)
-                    self._receive(sock, datagram, Address(source[0], source[1]))
+                    self._on_datagram(sock, datagram, Address(source[0], source[1]))
 
     async def _bind(self) -> socket.socket:
-        """The socket, once no other program has the port."""
-        told = was_taken = False
+        """Wait until no other program has the port, and return the bound socket."""
+        has_logged = was_taken = False
         while True:
             try:
-                sock = self._try()
+                sock = self._try_bind()
             except StartError as error:
-                await trio.sleep(LOOK)  # meanwhile, a member that has the port may be met
-                if not told and not self._is_met():
-                    self._tell(error)
-                    told = True
+                # Wait before logging, because the port's owner may turn out to be a member of this
+                # cluster.
+                await trio.sleep(RETRY_INTERVAL_SECONDS)
+                if not has_logged and not self._is_held_by_member():
+                    self._log_port_taken(error)
+                    has_logged = True
                 was_taken = True
             else:
                 if not was_taken:
                     return sock
                 sock.close()
                 was_taken = False
-                await trio.sleep(GRACE)
+                await trio.sleep(TAKEOVER_GRACE_SECONDS)
 
-    def _try(self) -> socket.socket:
-        """The socket, at all addresses of the machine if those of the node are. An agent that is
-        for this machine only has the port at one of them, and leaves us the others.
+    def _try_bind(self) -> socket.socket:
+        """Bind the port on the same host address as the node's main socket.
+
+        If binding the wildcard address fails, try the advertised address: an agent that listens
+        only on loopback leaves the port free on all other addresses.
         """
-        everywhere, reached = is_everywhere(self._bound_at), self._peer.address
+        is_wildcard, advertised = is_everywhere(self._bound_at), self._peer.address
         try:
             sock = bind(self._bound_at._replace(port=self._port))
         except StartError:
-            if everywhere and not is_loopback(reached.host):
+            if is_wildcard and not is_loopback(advertised.host):
                 with suppress(StartError):
-                    return bind(reached._replace(port=self._port))
+                    return bind(advertised._replace(port=self._port))
             raise
-        return lent(sock) if everywhere and self._port == self._ports.usual else sock
+        return allow_takeover(sock) if is_wildcard and self._port == self._ports.usual else sock
 
-    def _is_met(self) -> bool:
-        """Whether a member of this cluster on this machine, like an agent, has the port itself."""
-        there = [member.address for member in self._peer.members()]
-        return any(at.port == self._port and is_local(at.host) for at in there)
+    def _is_held_by_member(self) -> bool:
+        """Return whether the port belongs to a local member of this cluster, such as an agent."""
+        addresses = [member.address for member in self._peer.members()]
+        return any(at.port == self._port and is_local(at.host) for at in addresses)
 
-    def _tell(self, trouble: StartError) -> None:
+    def _log_port_taken(self, error: StartError) -> None:
         if self._port == self._ports.usual:
             text = (
-                "%s (%s): agents and earlier releases find this application here only if their"
-                " `join` names port %d"
+                "%s (%s): agents and earlier releases can join this application on this host only"
+                " if their `join` specifies port %d"
             )
             log.info(
                 text,
-                trouble.what,
-                trouble.why,
+                error.what,
+                error.why,
                 self._ports.own,
                 extra=log_event("port.shared", "what", "reason", "port"),
             )
         else:
             text = (
-                "other machines may not find this one: %s (%s); try: the same free port for all"
-                " addresses in `join`, on all machines"
+                "other hosts may not find this host: %s (%s); try: use the same free port for all"
+                " addresses in `join`, on all hosts"
             )
             log.warning(
-                text, trouble.what, trouble.why, extra=log_event("port.taken", "what", "reason")
+                text, error.what, error.why, extra=log_event("port.taken", "what", "reason")
             )
 
 
-def _is_ours(places: Places, name: str) -> bool:
-    """Whether no other member of the group holds the port with this lock."""
-    with suppress(StartError):  # no folder can be used at the moment
-        return places.lock(name)
+def _try_lock_port(slots: Slots, name: str) -> bool:
+    """Try to take the group's lock for a port, and return whether this process holds it."""
+    # No runtime directory is usable at the moment.
+    with suppress(StartError):
+        return slots.lock(name)
     return False
 
 
 _sockets = in_forks(socket.socket.close)
-"""The port belongs to the parent, and is free when that ends."""
+"""Closed in forked children, so that the port becomes free when the parent exits."""

@@ -1,1 +1,1 @@
-"""Sockets, the addresses around them, and the names behind these."""
+"""Networking: UDP sockets, address parsing and seed resolution."""

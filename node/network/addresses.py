@@ -1,4 +1,4 @@
-"""Addresses as people write them in settings: to bind, to advertise, to join."""
+"""Parses and validates the addresses in settings such as ``bind``, ``advertise`` and ``join``."""
 
 from __future__ import annotations
 
@@ -19,195 +19,214 @@ HEALTH_PORT = 7849
 DNS_PORT = 8600
 CONSUL_PORT = 8500
 
-PORTS = {"http": HTTP_PORT, "health": HEALTH_PORT, "dns": DNS_PORT, "consul": CONSUL_PORT}
-"""The ports of settings that have another one than ``bind``."""
+DEFAULT_PORTS = {"http": HTTP_PORT, "health": HEALTH_PORT, "dns": DNS_PORT, "consul": CONSUL_PORT}
+"""The default port of each setting that does not default to the gossip port."""
 
 FILE = "file://"
-"""Begins the path of a file with addresses to join, one in each line."""
+"""The prefix of a seed file, which has one address per line."""
 
-SRV = "dns+srv://"
-"""Begins a name whose SRV records have hosts and ports to join."""
+SRV_PREFIX = "dns+srv://"
+"""The prefix of a DNS name whose SRV records list the seeds."""
 
-JOIN_MAX = 1024
-"""Join addresses that can be given at a time: all are called at once."""
+MAX_JOIN_ADDRESSES = 1024
+"""The limit exists because all seeds are contacted concurrently."""
 
-ADDRESS = re.compile(
+ADDRESS_PATTERN = re.compile(
     r"""(?: \[ (?P<bracketed>[0-9a-fA-F:.]+ (?:%[^\s\]]+)?) \] | (?P<host>[^\s:\[\]"'/\\@]+) )
         (?: : (?P<port>[0-9]{1,5}) )?
       | (?P<v6>[0-9a-fA-F:.]+ (?:%\S+)?)""",
     re.VERBOSE,
 )
 
-DIGITS = re.compile(r"(?:0x[0-9a-f]*|[0-9]+)(?:\.(?:0x[0-9a-f]*|[0-9]+))*\.?", re.IGNORECASE)
-"""A host that resolvers take for an IPv4 address or nothing, and never for a name."""
+NUMERIC_HOST_PATTERN = re.compile(
+    r"(?:0x[0-9a-f]*|[0-9]+)(?:\.(?:0x[0-9a-f]*|[0-9]+))*\.?", re.IGNORECASE
+)
+"""Matches a host that resolvers treat as an IPv4 address, valid or not, and never as a name."""
 
-OCTAL = re.compile(r"(?:^|\.)0[0-9x]", re.IGNORECASE)
-"""A part that resolvers read to another base: 010 is 8."""
+LEADING_ZERO_PATTERN = re.compile(r"(?:^|\.)0[0-9x]", re.IGNORECASE)
+"""Matches a component that resolvers parse as octal or hexadecimal: 010 is 8."""
 
 
 def split_address(
     setting: str, text: object, default_port: int, *, scoped: bool = False
 ) -> tuple[str, int]:
-    """``host``, ``host:port``, ``[v6]:port`` or a bare IPv6 address as ``(host, port)``. Only with
-    `scoped`, it may be link-local.
+    """Split ``host``, ``host:port``, ``[v6]:port`` or a bare IPv6 address into host and port.
+
+    Link-local addresses are rejected unless `scoped` is true.
     """
-    found = ADDRESS.fullmatch(text.strip()) if isinstance(text, str) else None
+    found = ADDRESS_PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
     port = int(found["port"] or default_port) if found else -1
     literal = found and (found["bracketed"] or found["v6"])
-    is_odd = literal and not (":" in literal and udp.is_number(literal))
-    if found is None or port > 65535 or is_odd:
-        odd = re.search(r"""["'/\\@]""", str(text))
-        why = f"it has a {odd[0]}" if odd else ""
-        remedy = f"127.0.0.1:{default_port or GOSSIP_PORT}"
+    is_bad_literal = literal and not (":" in literal and udp.is_number(literal))
+    if found is None or port > 65535 or is_bad_literal:
+        bad_char = re.search(r"""["'/\\@]""", str(text))
+        why = f"it contains a {bad_char[0]}" if bad_char else ""
+        remedy = f"use an address such as 127.0.0.1:{default_port or GOSSIP_PORT}"
         raise ConfigError(setting, f"{text!r} is not host:port", why=why, remedy=remedy)
     host = literal or found["host"]
     if literal and ("%" in literal or udp.is_scoped(literal)) and not scoped:
-        why = "such an address has a meaning on one network card only"
-        remedy = "an address without %, and outside fe80::/10"
+        why = "it is valid on only one network interface"
+        remedy = "use an address outside fe80::/10 and without %"
         raise ConfigError(setting, f"{text!r} is link-local", why=why, remedy=remedy)
-    if DIGITS.fullmatch(host):
-        _check_digits(setting, host)
-    return udp.normal(literal) if literal else host, port
+    if NUMERIC_HOST_PATTERN.fullmatch(host):
+        _check_numeric_host(setting, host)
+    return udp.canonical_ip(literal) if literal else host, port
 
 
-def _check_digits(setting: str, host: str) -> None:
-    """Refuse an IPv4 address that would be called as another one, or never."""
+def _check_numeric_host(setting: str, host: str) -> None:
+    """Reject a numeric host that resolvers would misinterpret or fail to parse."""
     what = f"{host!r} is not an IP address"
-    if OCTAL.search(host):
-        why = "a part that begins with 0 is octal or hexadecimal to resolvers: 010 means 8"
-        raise ConfigError(setting, what, why=why, remedy="no zeros before a number")
+    if LEADING_ZERO_PATTERN.search(host):
+        why = "resolvers read a leading 0 as octal or hexadecimal: 010 means 8"
+        raise ConfigError(setting, what, why=why, remedy="remove the leading zeros")
     try:
-        socket.inet_aton(host)  # also has short forms like 127.1
+        # Unlike `ipaddress`, this accepts short forms such as 127.1.
+        socket.inet_aton(host)
     except OSError:
-        raise ConfigError(setting, what, remedy="four numbers from 0 to 255") from None
+        raise ConfigError(setting, what, remedy="use four numbers from 0 to 255") from None
 
 
 def parse_address(setting: str, text: object, default_port: int | None = None) -> Address:
-    """An address of this machine: an IP address, because a name may have several."""
-    usual = PORTS.get(setting, GOSSIP_PORT)
-    host, port = split_address(setting, text, usual if default_port is None else default_port)
-    return Address(_number(setting, host), port)
+    """Parse a local address. The host must be an IP address, since a name may resolve to
+    several.
+    """
+    setting_port = DEFAULT_PORTS.get(setting, GOSSIP_PORT)
+    host, port = split_address(
+        setting, text, setting_port if default_port is None else default_port
+    )
+    return Address(_parse_ip(setting, host), port)
 
 
-def _number(setting: str, host: str, remedy: str = "") -> str:
+def _parse_ip(setting: str, host: str, remedy: str = "") -> str:
     try:
         return "127.0.0.1" if host == "localhost" else str(ipaddress.ip_address(host))
     except ValueError:
-        why = "it is given as a number, because a name may have several"
+        why = "host names are not allowed, because they may have several addresses"
         raise ConfigError(
             setting, f"{host!r} is not an IP address", why=why, remedy=remedy
         ) from None
 
 
 def parse_bind(text: object, default_port: int = GOSSIP_PORT) -> tuple[Address, ...]:
-    """The addresses of this machine in ``bind``: one, or one of each family, with a comma between
-    them. A network card stands for those that it has.
+    """Parse ``bind``: one address, or one per address family, separated by a comma.
+
+    The name of a network interface expands to the addresses of that interface.
     """
     parts = text.split(",") if isinstance(text, str) else [text]
-    found = [address for part in parts for address in _bound(part, default_port)]
-    everywhere = [address for address in found if udp.is_everywhere(address)]
-    if len(everywhere) == len(found) > 1:  # that of IPv6 has those of IPv4 too
-        found = [address for address in everywhere if ":" in address.host][:1]
+    found = [address for part in parts for address in _parse_bind_item(part, default_port)]
+    wildcards = [address for address in found if udp.is_everywhere(address)]
+    # The IPv6 wildcard is dual-stack, so it also covers the IPv4 wildcard.
+    if len(wildcards) == len(found) > 1:
+        found = [address for address in wildcards if ":" in address.host][:1]
     _check_families("bind", text, found)
     return tuple(found)
 
 
-def _bound(text: object, default_port: int) -> list[Address]:
+def _parse_bind_item(text: object, default_port: int) -> list[Address]:
     host, port = split_address("bind", text, default_port, scoped=True)
     host = "127.0.0.1" if host == "localhost" else host
     if udp.is_number(host):
         if udp.is_scoped(host) and "%" not in host:
-            remedy = f"the address with its network card: [{host}%{(udp.cards() or ['eth0'])[-1]}]"
+            remedy = f"add the network interface: [{host}%{(udp.cards() or ['eth0'])[-1]}]"
             raise ConfigError("bind", f"{text!r} is link-local", remedy=remedy)
         return [Address(host, port)]
     if host not in udp.cards():
-        _number("bind", host, remedy=f"one, or a network card: {', '.join(udp.cards())}")
+        _parse_ip(
+            "bind", host, remedy=f"use an IP address or an interface: {', '.join(udp.cards())}"
+        )
     hosts = udp.of_card(host)
-    new = [each for each in hosts if ":" in each and not udp.is_scoped(each)]
-    chosen = [each for each in hosts if ":" not in each][:1] + new[:1] or hosts[:1]
+    global_v6 = [each for each in hosts if ":" in each and not udp.is_scoped(each)]
+    # Prefer one IPv4 and one global IPv6 address, and fall back to a link-local address.
+    chosen = [each for each in hosts if ":" not in each][:1] + global_v6[:1] or hosts[:1]
     if not chosen:
-        raise NotYetError("bind", f"the network card {host!r} has no address")
+        raise NotYetError("bind", f"the network interface {host!r} has no address")
     return [Address(f"{each}%{host}" if udp.is_scoped(each) else each, port) for each in chosen]
 
 
 def parse_advertise(text: object) -> tuple[Address, ...]:
-    """The addresses in ``advertise``, likewise; a port of 0 is that of ``bind``."""
+    """Parse ``advertise``: at most one address per family. Port 0 means the port of ``bind``."""
     parts = text.split(",") if isinstance(text, str) else [text]
     found = [parse_address("advertise", part, 0) for part in parts]
     for address in found:
         if udp.is_everywhere(address) or ipaddress.ip_address(address.host).is_multicast:
             why = "other members send to this address"
-            raise ConfigError("advertise", f"{text!r} is no address of one machine", why=why)
+            raise ConfigError("advertise", f"{text!r} is not a unicast address", why=why)
     _check_families("advertise", text, found)
     return tuple(found)
 
 
 def _check_families(setting: str, text: object, found: Sequence[Address]) -> None:
     if len({":" in address.host for address in found}) < len(found):
-        remedy = "one address, or one of IPv4 and one of IPv6"
-        raise ConfigError(setting, f"{text!r} has two addresses of one kind", remedy=remedy)
+        remedy = "give a single address, or one IPv4 and one IPv6 address"
+        raise ConfigError(setting, f"{text!r} has two addresses of the same family", remedy=remedy)
 
 
 def text_of(addresses: Sequence[Address], port: int | None = None) -> str:
-    """The addresses as `parse_bind` reads them, perhaps with another port."""
+    """Format `addresses` in the syntax of `parse_bind`, optionally with a different `port`."""
     return ",".join(
         str(address if port is None else address._replace(port=port)) for address in addresses
     )
 
 
 def is_this_machine(host: str) -> bool:
-    """Whether a host to join is this machine, by name or number."""
+    """Return whether `host` is ``localhost`` or a loopback address."""
     return host == "localhost" or (udp.is_number(host) and udp.is_loopback(host))
 
 
 def checked_join(join: object) -> tuple[str, ...]:
-    """Addresses that can be called, each alone; `ConfigError` for others. One text may have several
-    with commas between them, as in the environment.
+    """Validate the seed addresses in `join`, and return them with one address per item.
+
+    An item may contain several comma-separated addresses, as in the environment variable.
     """
     if isinstance(join, str | bytes) or not isinstance(join, Sequence):
-        remedy = '["web-1", "web-2"]'
-        raise ConfigError("join", f"{join!r} is not a list of addresses", remedy=remedy)
-    join = [part for text in join for part in _parts(text)]
-    if len(join) > JOIN_MAX:
-        few = "a few: a member that answers knows the others"
-        raise ConfigError("join", f"there are more than {JOIN_MAX:,} addresses", remedy=few)
+        remedy = 'use a list such as ["web-1", "web-2"]'
+        raise ConfigError("join", f"must be a list of addresses, got {join!r}", remedy=remedy)
+    join = [part for text in join for part in _split_commas(text)]
+    if len(join) > MAX_JOIN_ADDRESSES:
+        remedy = "list only a few, since any seed knows all other members"
+        raise ConfigError(
+            "join", f"cannot have more than {MAX_JOIN_ADDRESSES:,} addresses", remedy=remedy
+        )
     for address in join:
         host, port = split_join(address)
-        if port == 0 and not host.startswith((FILE, SRV)):
-            raise ConfigError("join", f"{address!r} has port 0, which cannot be called")
+        if port == 0 and not host.startswith((FILE, SRV_PREFIX)):
+            raise ConfigError("join", f"{address!r} has port 0, which is not a valid destination")
     return tuple(join)
 
 
 def split_join(text: object) -> tuple[str, int]:
-    """An address to join as ``(host, port)``; for ``file://PATH`` and ``dns+srv://NAME``, which
-    have more of them, that and 0.
+    """Split a seed address into host and port.
+
+    ``file://PATH`` and ``dns+srv://NAME`` stand for many addresses, and are returned unchanged with
+    port 0.
     """
     address = text.strip() if isinstance(text, str) else text
     if isinstance(address, str) and address.startswith(FILE):
         if not address.startswith(f"{FILE}/"):
-            remedy = f"{FILE}/etc/coterie/members"
-            raise ConfigError("join", f"{text!r} is not a whole path", remedy=remedy)
+            remedy = f"use a path such as {FILE}/etc/coterie/members"
+            raise ConfigError("join", f"{text!r} is not an absolute path", remedy=remedy)
         return address, 0
-    if isinstance(address, str) and address.startswith(SRV):
+    if isinstance(address, str) and address.startswith(SRV_PREFIX):
         return _checked_srv(address), 0
     if isinstance(address, str):
-        address = address.removeprefix("dns://")  # a host name, as others write it
+        # Other tools write host names with this prefix.
+        address = address.removeprefix("dns://")
     return split_address("join", address, GOSSIP_PORT, scoped=True)
 
 
 def _checked_srv(address: str) -> str:
-    name = address.removeprefix(SRV)
+    name = address.removeprefix(SRV_PREFIX)
     if udp.is_number(name) or not re.fullmatch(r"[^\s:/\\@\[\]\"',]+", name):
-        why = "the records have the ports" if ":" in name else ""
-        remedy = f"{SRV}_coterie._udp.example.com"
-        raise ConfigError("join", f"{address!r} is not a name", why=why, remedy=remedy)
+        why = "the SRV records provide the ports" if ":" in name else ""
+        remedy = f"use a name such as {SRV_PREFIX}_coterie._udp.example.com"
+        raise ConfigError("join", f"{address!r} is not a DNS name", why=why, remedy=remedy)
     if find_spec("dns") is None:
-        why, remedy = "dnspython is not installed", "the extra dns"
-        raise ConfigError("join", f"{address!r} cannot be looked up", why=why, remedy=remedy)
+        why, remedy = "dnspython is not installed", "install the extra dns"
+        raise ConfigError("join", f"cannot resolve {address!r}", why=why, remedy=remedy)
     return address
 
 
-def _parts(text: Any) -> list[Any]:
+def _split_commas(text: Any) -> list[Any]:
     if not isinstance(text, str) or "," not in text:
         return [text]
     return [part.strip() for part in text.split(",") if part.strip()]

@@ -1,18 +1,19 @@
-"""The error queue of a UDP socket: ICMP errors about datagrams that did not arrive.
+"""Reads ICMP errors about undelivered datagrams from the error queue of a UDP socket.
 
-A socket that sets IP_RECVERR (ip(7), ipv6(7)) gets from Linux every ICMP error about one of its
-datagrams, with the part of the datagram that the error quotes. The kernel checks the addresses and
-ports in the quotation; the reader has to check that the bytes are its own.
+With IP_RECVERR set (see ip(7) and ipv6(7)), Linux queues every ICMP error for the socket, together
+with the part of the original datagram that the error quotes. The kernel checks the quoted addresses
+and ports, but the caller must check that it really sent the quoted bytes.
 
-This has a price:
+Enabling the queue has side effects:
 
-* The next call on the socket fails once with the error, whichever datagram that is about. A
-  `recvfrom` that fails has left its datagram in the buffer; a `sendto` that fails has sent nothing.
-* The socket counts as readable while the queue holds anything. A task that waits for it and does
-  not read the queue spins.
-* Queued errors take room from the receive buffer.
+* After an error arrives, the next call on the socket fails once, no matter which datagram caused
+  the error. A failed `recvfrom` leaves its datagram in the buffer, and a failed `sendto` sends
+  nothing.
+* The socket is readable while the queue is not empty. A task that waits for readability without
+  draining the queue will spin.
+* Queued errors use space in the receive buffer.
 
-Other systems have no such queue; there every read is empty.
+Other operating systems have no error queue, so `read` returns no errors there.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from typing import NamedTuple
 
 AVAILABLE = sys.platform == "linux"
 
-# From linux/in.h, linux/in6.h and linux/errqueue.h; Python has no names for them yet.
+# From linux/in.h, linux/in6.h and linux/errqueue.h. Python does not define these constants yet.
 IP_RECVERR = 11
 IPV6_RECVERR = 25
 ORIGIN_ICMP = 2
@@ -36,28 +37,29 @@ EXTENDED_ERROR = Struct("=IBBBxII")
 """struct sock_extended_err: error, origin, type, code, info, data. An address follows."""
 
 ANCILLARY_BYTES = 512
-"""Bytes of room for an error and its address, and for additions of later kernels."""
+"""The buffer size for an error and its address, with headroom for future kernels."""
 
 QUOTED_BYTES = 2048
-"""Bytes read of a quotation: more than any datagram of ours has."""
+"""The buffer size for the quoted datagram. It exceeds the largest datagram that a node sends."""
 
-READ_MAX = 1024
-"""Errors taken in one read: about as many as our receive buffer can hold."""
+MAX_ERRORS_PER_READ = 1024
+"""Roughly the number of errors that fit into the receive buffer."""
 
 
 class Errors(NamedTuple):
-    """The errors of one read."""
+    """The errors drained by one call to `read`."""
 
     refused: list[bytes]
-    """Datagrams that their host refused, because no process has the port; as far as quoted."""
+    """The quoted bytes of each datagram that caused an ICMP port unreachable error."""
     others: Counter[str]
-    """The number of datagrams that were not delivered for another reason, by the error's name."""
+    """The number of datagrams that were undeliverable for other reasons, by error name."""
 
 
 def enable(sock: socket.socket) -> None:
-    """Ask the kernel for errors, where it has them."""
+    """Enable the error queue on `sock`, if the OS supports it."""
     if AVAILABLE:
-        with suppress(OSError):  # an emulated kernel may not have it
+        # An emulated kernel may not support the option.
+        with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_IP, IP_RECVERR, 1)
         if sock.family == socket.AF_INET6:
             with suppress(OSError):
@@ -65,23 +67,24 @@ def enable(sock: socket.socket) -> None:
 
 
 def read(*socks: socket.socket) -> Errors:
-    """Take the errors from the queues of these sockets, without waiting."""
+    """Drain the error queues of `socks` without blocking."""
     errors = Errors([], Counter())
     for sock in socks if AVAILABLE else ():
-        for _ in range(READ_MAX):
+        for _ in range(MAX_ERRORS_PER_READ):
             try:
                 quoted, ancillary, _, _ = sock.recvmsg(
                     QUOTED_BYTES, ANCILLARY_BYTES, socket.MSG_ERRQUEUE | socket.MSG_DONTWAIT
                 )
-            except OSError:  # the queue is empty, or the socket is closed
+            except OSError:
+                # The queue is empty, or the socket is closed.
                 break
             for _, kind, data in ancillary:
                 if kind in (IP_RECVERR, IPV6_RECVERR) and len(data) >= EXTENDED_ERROR.size:
-                    _sort(quoted, data, errors)
+                    _classify(quoted, data, errors)
     return errors
 
 
-def _sort(quoted: bytes, data: bytes, errors: Errors) -> None:
+def _classify(quoted: bytes, data: bytes, errors: Errors) -> None:
     number, origin, *_ = EXTENDED_ERROR.unpack_from(data)
     if number == errno.ECONNREFUSED and origin in (ORIGIN_ICMP, ORIGIN_ICMP6):
         errors.refused.append(quoted)
@@ -90,5 +93,5 @@ def _sort(quoted: bytes, data: bytes, errors: Errors) -> None:
 
 
 def name_of(number: int | None) -> str:
-    """The name of a system error, under which it is counted."""
+    """Return the symbolic name of an errno value, for use as a counter label."""
     return errno.errorcode.get(number or 0, "other")

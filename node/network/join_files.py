@@ -1,7 +1,7 @@
-"""Files of addresses to join, `file:///etc/coterie/members`: an address or a name in each line.
+"""Seed files, such as `file:///etc/coterie/members`, which list one address or host name per line.
 
-A line is like an entry of `join` itself: a name that does not answer holds up no other line, and
-one that cannot be resolved any more keeps its last addresses.
+Each line behaves like an entry of `join`: a slow DNS lookup does not delay the other lines, and a
+name that stops resolving keeps its last known addresses.
 """
 
 from __future__ import annotations
@@ -16,106 +16,112 @@ import trio
 from coterie.gossip import Address
 from coterie.node.errors import ConfigError
 from coterie.node.log_events import log_event
-from coterie.node.network.addresses import FILE, JOIN_MAX, SRV, split_join
+from coterie.node.network.addresses import FILE, MAX_JOIN_ADDRESSES, SRV_PREFIX, split_join
 
 log = logging.getLogger("coterie")
 
-BYTES_MAX = 1024 * 1024
-"""The largest file."""
+MAX_FILE_BYTES = 1024 * 1024
 
-PATIENCE = 0.5
-"""Seconds for which the other lines wait for a name: half of what a start waits. An answer that
-comes later is used the next time."""
+RESOLVE_TIMEOUT_SECONDS = 0.5
+"""How long to wait for the names in a file: half of the startup timeout in `seeds.py`. A late
+result is used by the next lookup.
+"""
 
-Place = tuple[str, int]
-"""A host, as a name or an IP address, and a port."""
+Endpoint = tuple[str, int]
+"""A host name or IP address, and a port."""
 
 
 Resolve = Callable[[str, int], Awaitable[list[Address]]]
-"""Returns the addresses behind a place, or raises `OSError`."""
+"""Returns the addresses of an endpoint, or raises `OSError`."""
 
 
-async def look_up_all(
-    places: Iterable[Place], resolve: Resolve, patience: float
-) -> tuple[dict[Place, list[Address]], dict[Place, str]]:
-    """Look up all places at the same time, for so many seconds: the addresses behind each, and why
-    others have none.
+async def resolve_all(
+    endpoints: Iterable[Endpoint], resolve: Resolve, timeout: float
+) -> tuple[dict[Endpoint, list[Address]], dict[Endpoint, str]]:
+    """Resolve all `endpoints` concurrently, for at most `timeout` seconds.
+
+    Returns the addresses of the endpoints that resolved, and an error message for the rest.
     """
-    found: dict[Place, list[Address]] = {}
-    troubles = dict.fromkeys(places, f"no answer within {patience:g} s")
+    resolved: dict[Endpoint, list[Address]] = {}
+    errors = dict.fromkeys(endpoints, f"no answer within {timeout:g} s")
 
-    async def look_up_one(place: Place) -> None:
+    async def resolve_one(endpoint: Endpoint) -> None:
         try:
-            found[place] = await resolve(*place)
-            del troubles[place]
-        except (OSError, UnicodeError) as error:  # UnicodeError: it cannot be a name at all
-            troubles[place] = str(error)
+            resolved[endpoint] = await resolve(*endpoint)
+            del errors[endpoint]
+        except (OSError, UnicodeError) as error:
+            # UnicodeError means that the host is not a valid name.
+            errors[endpoint] = str(error)
 
-    with trio.move_on_after(patience):
+    with trio.move_on_after(timeout):
         async with trio.open_nursery() as nursery:
-            for place in list(troubles):
-                nursery.start_soon(look_up_one, place)
-    return found, troubles
+            for endpoint in list(errors):
+                nursery.start_soon(resolve_one, endpoint)
+    return resolved, errors
 
 
 class JoinFile:
-    """One such file, which is read anew with each look-up."""
+    """A seed file, which is reread on every lookup."""
 
     def __init__(self, name: str, resolve: Resolve) -> None:
         self._name = name
         self._resolve = resolve
-        self._behind: dict[Place, list[Address]] = {}
-        self._troubles: dict[Place, str] = {}
-        self._thread = trio.CapacityLimiter(1)
-        """One at a time: a file of another machine may take for ever."""
+        self._addresses: dict[Endpoint, list[Address]] = {}
+        self._errors: dict[Endpoint, str] = {}
+        self._limiter = trio.CapacityLimiter(1)
+        """Allows one read at a time, because a read on a network file system can hang forever."""
 
     async def look_up(self) -> list[Address]:
-        """The addresses of all lines, in order; `OSError` when the file cannot be used."""
-        places = await trio.to_thread.run_sync(
-            lines_of, self._name, abandon_on_cancel=True, limiter=self._thread
+        """Return the addresses of all lines, in order. Raises `OSError` if the file is unusable."""
+        endpoints = await trio.to_thread.run_sync(
+            lines_of, self._name, abandon_on_cancel=True, limiter=self._limiter
         )
-        found, troubles = await look_up_all(places, self._resolve, PATIENCE)
-        for place in troubles.keys() - self._troubles:
-            text = "%s in %s cannot be resolved: %s"
+        resolved, errors = await resolve_all(endpoints, self._resolve, RESOLVE_TIMEOUT_SECONDS)
+        for endpoint in errors.keys() - self._errors:
+            text = "cannot resolve %s in %s: %s"
             log.warning(
                 text,
-                place[0],
+                endpoint[0],
                 self._name,
-                troubles[place],
+                errors[endpoint],
                 extra=log_event("join.unresolved", "host", "file", "reason"),
             )
-        self._behind = {place: found.get(place, self._behind.get(place, [])) for place in places}
-        self._troubles = troubles
-        return [address for behind in self._behind.values() for address in behind]
+        self._addresses = {
+            endpoint: resolved.get(endpoint, self._addresses.get(endpoint, []))
+            for endpoint in endpoints
+        }
+        self._errors = errors
+        return [address for addresses in self._addresses.values() for address in addresses]
 
 
-def lines_of(file: str) -> list[Place]:
-    """The places in a file; `OSError` when it cannot be used. It names lines by their number, for
-    the file may be another one than was meant.
+def lines_of(file: str) -> list[Endpoint]:
+    """Parse a seed file into endpoints. Raises `OSError` if the file is unusable.
+
+    Errors give line numbers but never contents, in case the path points to the wrong file.
     """
     path = Path(file.removeprefix(FILE))
     if path.exists() and not path.is_file():
-        raise OSError("it is no regular file")
+        raise OSError("it is not a regular file")
     with path.open("rb") as opened:
-        content = opened.read(BYTES_MAX + 1)
-    if len(content) > BYTES_MAX:
-        raise OSError(f"it has more than {BYTES_MAX:,} bytes")
+        content = opened.read(MAX_FILE_BYTES + 1)
+    if len(content) > MAX_FILE_BYTES:
+        raise OSError(f"it is larger than {MAX_FILE_BYTES:,} bytes")
     try:
         text = content.decode(json.detect_encoding(content))
     except UnicodeDecodeError:
         raise OSError("it is not UTF-8") from None
-    places = []
+    endpoints = []
     for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
         if address := line.partition("#")[0].strip():
             try:
-                place = split_join(address)
+                endpoint = split_join(address)
             except ConfigError:
-                raise OSError(f"line {number} has no address") from None
-            if place[1] == 0 and not place[0].startswith(SRV):
-                raise OSError(f"line {number} cannot be called")
-            places.append(place)
-    if not places:
+                raise OSError(f"line {number} is not a valid address") from None
+            if endpoint[1] == 0 and not endpoint[0].startswith(SRV_PREFIX):
+                raise OSError(f"line {number} has port 0 or names another file")
+            endpoints.append(endpoint)
+    if not endpoints:
         raise OSError("it has no addresses")
-    if len(places) > JOIN_MAX:
-        raise OSError(f"it has more than {JOIN_MAX:,} addresses")
-    return places
+    if len(endpoints) > MAX_JOIN_ADDRESSES:
+        raise OSError(f"it has more than {MAX_JOIN_ADDRESSES:,} addresses")
+    return endpoints

@@ -1,12 +1,12 @@
-"""The addresses to join. Host names and files among them are looked up as long as the node runs.
+"""Resolves the seed addresses in `join`, and keeps re-resolving them while the node runs.
 
-A host name outlives the addresses behind it: containers restart with new ones, and one name may
-stand for all members. So names are looked up again and again, however well the node is connected,
-and an address that a name no longer has is no longer called. A name that cannot be resolved keeps
-its last addresses, is logged once, and tried again.
+A host name outlives its addresses: containers restart with new ones, and a single name may stand
+for all members. Names and seed files are therefore resolved periodically, even while the node is
+well connected, and addresses that disappear are no longer contacted. A name that fails to resolve
+keeps its last known addresses; the failure is logged once and the lookup is retried.
 
-A name server that does not answer can hold up a look-up for a minute. So these have threads of
-their own, a name is never looked up twice at a time, and nothing waits for long.
+An unresponsive name server can block a lookup for a minute. Lookups therefore use a dedicated
+thread pool, each name has at most one lookup in flight, and callers wait only briefly.
 """
 
 from __future__ import annotations
@@ -23,216 +23,225 @@ import trio
 from coterie.gossip import Address
 from coterie.node.errors import ConfigError
 from coterie.node.log_events import log_event
-from coterie.node.network.addresses import FILE, SRV, checked_join, split_join
-from coterie.node.network.join_files import JoinFile, Place, look_up_all
-from coterie.node.network.udp import is_number, is_scoped, normal, plain
+from coterie.node.network.addresses import FILE, SRV_PREFIX, checked_join, split_join
+from coterie.node.network.join_files import Endpoint, JoinFile, resolve_all
+from coterie.node.network.udp import canonical_ip, is_number, is_scoped, plain
 
 log = logging.getLogger("coterie")
 
-PATIENCE = 1.0
-"""Seconds for which the start of a node waits for names. An answer that comes later is used when it
-comes.
+STARTUP_TIMEOUT_SECONDS = 1.0
+"""How long startup waits for name resolution. Late results are used when they arrive."""
+
+JOIN_TIMEOUT_SECONDS = 3.0
+"""How long `Node.join` waits for name resolution. This is shorter than the timeout of HTTP
+clients.
 """
 
-JOIN_PATIENCE = 3.0
-"""Seconds in which names given to a running node have to be resolved: less than clients wait for an
-answer over HTTP.
-"""
+REFRESH_INTERVAL_ALONE_SECONDS = 2.0
+"""The interval between lookups while no other member is alive."""
 
-LOOK_UP_ALONE = 2.0
-"""Seconds between look-ups while no other member is alive."""
+REFRESH_INTERVAL_SECONDS = 30.0
+"""The normal interval between lookups: roughly the TTL of a container DNS server."""
 
-LOOK_UP = 30.0
-"""Seconds between look-ups otherwise: about the lifetime of the answers of a resolver for
-containers.
-"""
+MAX_ADDRESSES_PER_NAME = 64
+"""Any further members are discovered through the first addresses."""
 
-ADDRESSES_MAX = 64
-"""Addresses used of one name; further members are met through these."""
-
-THREADS = 32
-"""Names that are looked up at the same time."""
+MAX_CONCURRENT_LOOKUPS = 32
 
 
 class Found(NamedTuple):
-    """The result of a look-up."""
+    """The result of resolving the seeds."""
 
     addresses: list[Address]
-    """All addresses to call, in order."""
+    """All addresses to send join requests to, in order."""
     gone: list[Address]
-    """Addresses that the last look-up had and this one has not."""
+    """The addresses that have disappeared since the previous lookup."""
 
 
 class Seeds:
-    """The join addresses of a node; `callable_` tells which can lead to other members."""
+    """The seeds of a node. `is_usable` selects the addresses that can lead to other members."""
 
-    def __init__(self, texts: Sequence[str], callable_: Callable[[Address], bool]) -> None:
-        self._callable = callable_
+    def __init__(self, texts: Sequence[str], is_usable: Callable[[Address], bool]) -> None:
+        self._is_usable = is_usable
         self._resolver = Resolver()
-        places = [split_join(text) for text in texts]
-        self._behind: dict[Place, list[Address]] = {place: [] for place in places}
-        self._failing = {place: "" for place in places if not is_number(place[0])}
-        self.unheard = set(self._failing)
-        """Names that were never resolved, so that there may be members to meet."""
+        endpoints = [split_join(text) for text in texts]
+        self._usable: dict[Endpoint, list[Address]] = {endpoint: [] for endpoint in endpoints}
+        self._errors = {endpoint: "" for endpoint in endpoints if not is_number(endpoint[0])}
+        """The last error of each seed that needs resolving, or "" after a successful lookup."""
+        self.unheard = set(self._errors)
+        """The names that have never resolved. They may hide members that this node has not
+        discovered.
+        """
         self._known: list[Address] = []
-        self._resolved: dict[Place, list[Address]] = {}
+        self._resolved: dict[Endpoint, list[Address]] = {}
 
     @property
     def resolved(self) -> list[Address]:
-        """The addresses that were found last, also those that lead to this node itself."""
+        """The most recently resolved addresses, including the addresses of this node."""
         return [address for found in self._resolved.values() for address in found]
 
     @property
     def is_open(self) -> bool:
-        """Whether a name leads to no other member yet, but may stand for the whole cluster. That of
-        this machine does not.
+        """Whether some name has no usable address yet, and so may stand for an undiscovered
+        cluster. The local host name does not count.
         """
-        names = [place for place in self._failing if place[0] != socket.gethostname()]
-        return not all(self._behind[place] for place in names)
+        names = [endpoint for endpoint in self._errors if endpoint[0] != socket.gethostname()]
+        return not all(self._usable[endpoint] for endpoint in names)
 
     async def look_up(self) -> Found:
-        """Look up all names at the same time. A name without an answer is no error."""
-        await self._look_up(self._behind, PATIENCE)
-        return self._found()
+        """Resolve all seeds concurrently. Failures are logged, not raised."""
+        await self._refresh(self._usable, STARTUP_TIMEOUT_SECONDS)
+        return self._diff()
 
     async def look_on(
-        self, is_alone: Callable[[], bool], report: Callable[[Found], object]
+        self, is_alone: Callable[[], bool], on_change: Callable[[Found], object]
     ) -> None:
-        """Look the names up for ever and report each change. Returns at once if there are none."""
+        """Re-resolve the names forever and report each change. Returns immediately without
+        names.
+        """
         async with trio.open_nursery() as nursery:
-            for place in self._failing:
-                nursery.start_soon(self._follow, place, is_alone, report)
+            for endpoint in self._errors:
+                nursery.start_soon(self._refresh_periodically, endpoint, is_alone, on_change)
 
-    async def _follow(
-        self, place: Place, is_alone: Callable[[], bool], report: Callable[[Found], object]
+    async def _refresh_periodically(
+        self, endpoint: Endpoint, is_alone: Callable[[], bool], on_change: Callable[[Found], object]
     ) -> None:
         while True:
-            if not self._resolver.is_busy(place[0]):
-                await trio.sleep(LOOK_UP_ALONE if is_alone() else LOOK_UP)
-            await self._look_up([place], math.inf)
+            if not self._resolver.is_busy(endpoint[0]):
+                await trio.sleep(
+                    REFRESH_INTERVAL_ALONE_SECONDS if is_alone() else REFRESH_INTERVAL_SECONDS
+                )
+            await self._refresh([endpoint], math.inf)
             known = self._known
-            found = self._found()
+            found = self._diff()
             if found.addresses != known:
-                report(found)
+                on_change(found)
 
-    def _found(self) -> Found:
+    def _diff(self) -> Found:
         before = self._known
-        after = list(dict.fromkeys(at for behind in self._behind.values() for at in behind))
+        after = list(dict.fromkeys(at for usable in self._usable.values() for at in usable))
         self._known = after
         return Found(after, [address for address in before if address not in after])
 
-    async def _look_up(self, places: Collection[Place], patience: float) -> None:
-        found, troubles = await look_up_all(places, self._resolver.resolve, patience)
-        for place in places:
-            if place in found:
-                self._resolved[place] = found[place]
-                callable_ = [at for at in found[place] if self._callable(at)]
-                self._behind[place] = callable_[:ADDRESSES_MAX]
-                self.unheard.discard(place)
-            trouble, former = troubles.get(place, ""), self._failing.get(place, "")
-            if trouble and (not former or (place[0].startswith(FILE) and trouble != former)):
+    async def _refresh(self, endpoints: Collection[Endpoint], timeout: float) -> None:
+        found, errors = await resolve_all(endpoints, self._resolver.resolve, timeout)
+        for endpoint in endpoints:
+            if endpoint in found:
+                self._resolved[endpoint] = found[endpoint]
+                usable = [at for at in found[endpoint] if self._is_usable(at)]
+                self._usable[endpoint] = usable[:MAX_ADDRESSES_PER_NAME]
+                self.unheard.discard(endpoint)
+            message, previous = errors.get(endpoint, ""), self._errors.get(endpoint, "")
+            if message and (not previous or (endpoint[0].startswith(FILE) and message != previous)):
                 log.warning(
-                    "%s cannot be resolved and is tried again: %s",
-                    place[0],
-                    trouble,
+                    "cannot resolve %s, will retry: %s",
+                    endpoint[0],
+                    message,
                     extra=log_event("join.unresolved", "host", "reason"),
                 )
-            if place in self._failing:
-                self._failing[place] = trouble
+            if endpoint in self._errors:
+                self._errors[endpoint] = message
 
     async def resolve(self, texts: Sequence[str]) -> tuple[list[Address], str]:
-        """The addresses behind further texts, and what could not be resolved in time, with the
-        reasons; "" if all could. They may come over HTTP, so no file is read for them.
+        """Resolve additional seeds once.
+
+        Returns their addresses and a description of the failures, which is "" if all resolved in
+        time. Seed files are rejected, because `texts` may come from an HTTP client.
         """
-        places = [split_join(text) for text in checked_join(texts)]
-        if any(host.startswith(FILE) for host, _ in places):
-            why = "clients could read any file with it"
-            raise ConfigError("join", "a file is for settings alone", why=why)
-        found, troubles = await look_up_all(places, self._resolver.resolve, JOIN_PATIENCE)
-        self._resolver.forget({host for host, _ in troubles} - {host for host, _ in self._failing})
-        addresses = dict.fromkeys(address for place in places for address in found.get(place, ()))
-        return list(addresses), "; ".join(f"{host}: {why}" for (host, _), why in troubles.items())
+        endpoints = [split_join(text) for text in checked_join(texts)]
+        if any(host.startswith(FILE) for host, _ in endpoints):
+            why = "clients could use it to read any file"
+            raise ConfigError("join", "a seed file is allowed only in the settings", why=why)
+        found, errors = await resolve_all(endpoints, self._resolver.resolve, JOIN_TIMEOUT_SECONDS)
+        self._resolver.forget({host for host, _ in errors} - {host for host, _ in self._errors})
+        addresses = dict.fromkeys(
+            address for endpoint in endpoints for address in found.get(endpoint, ())
+        )
+        return list(addresses), "; ".join(f"{host}: {why}" for (host, _), why in errors.items())
 
 
 class Resolver:
-    """Looks up host names. A look-up goes on when nobody waits for it any more, and the next one to
-    ask for that name gets its result.
+    """Resolves host names. A lookup continues after its caller gives up, and the next caller for
+    the same name receives the result.
     """
 
-    def __init__(self, threads: int = THREADS) -> None:
+    def __init__(self, threads: int = MAX_CONCURRENT_LOOKUPS) -> None:
         self._limiter = trio.CapacityLimiter(threads)
-        self._look_ups: dict[str, _LookUp] = {}
+        self._lookups: dict[str, _Lookup] = {}
         self._files: dict[str, JoinFile] = {}
 
     def is_busy(self, host: str) -> bool:
-        """Whether a look-up of this name is under way, or has a result that nobody took."""
-        return host in self._look_ups
+        """Return whether a lookup of `host` is in flight or has an unclaimed result."""
+        return host in self._lookups
 
     def forget(self, hosts: Iterable[str]) -> None:
-        """Drop the results of look-ups that are under way, unless there is another question."""
+        """Discard the results of in-flight lookups of `hosts`, unless they are requested again."""
         for host in hosts:
-            if host in self._look_ups:
-                self._look_ups[host].is_wanted = False
+            if host in self._lookups:
+                self._lookups[host].is_wanted = False
 
     async def resolve(self, host: str, port: int) -> list[Address]:
-        """Every address behind a host, in order; `OSError` when it cannot be resolved."""
+        """Return all addresses of `host`, in order. Raises `OSError` if it cannot be resolved."""
         if is_number(host):
             await trio.lowlevel.checkpoint()
-            return [Address(plain(normal(host)), port)]
+            return [Address(plain(canonical_ip(host)), port)]
         if host.startswith(FILE):
             if host not in self._files:
                 self._files[host] = JoinFile(host, self.resolve)
             return await self._files[host].look_up()
-        if host.startswith(SRV):
-            return await self._behind_records(host.removeprefix(SRV))
-        look_up = self._look_ups.get(host)
-        if look_up is None:
-            look_up = self._look_ups[host] = _LookUp()
-            trio.lowlevel.spawn_system_task(self._run, host, look_up)
-        look_up.is_wanted = True
-        await look_up.done.wait()
-        if self._look_ups.get(host) is look_up:
-            del self._look_ups[host]
-        if look_up.error is not None:
-            raise look_up.error
-        return [Address(found, port) for found in look_up.hosts]
+        if host.startswith(SRV_PREFIX):
+            return await self._resolve_srv(host.removeprefix(SRV_PREFIX))
+        lookup = self._lookups.get(host)
+        if lookup is None:
+            lookup = self._lookups[host] = _Lookup()
+            trio.lowlevel.spawn_system_task(self._run, host, lookup)
+        lookup.is_wanted = True
+        await lookup.done.wait()
+        if self._lookups.get(host) is lookup:
+            del self._lookups[host]
+        if lookup.error is not None:
+            raise lookup.error
+        return [Address(found, port) for found in lookup.hosts]
 
-    async def _behind_records(self, name: str) -> list[Address]:
-        """Every address behind the hosts in the SRV records of a name; `OSError` when none can be
-        resolved.
-        """
-        from coterie.node.network.srv_records import places
+    async def _resolve_srv(self, name: str) -> list[Address]:
+        """Resolve the targets of the SRV records of `name`. Raises `OSError` if none resolves."""
+        # Imported lazily, because dnspython is optional.
+        from coterie.node.network.srv_records import query_srv
 
-        listed = await trio.to_thread.run_sync(
-            places, name, abandon_on_cancel=True, limiter=self._limiter
+        targets = await trio.to_thread.run_sync(
+            query_srv, name, abandon_on_cancel=True, limiter=self._limiter
         )
-        found, troubles = await look_up_all(listed, self.resolve, math.inf)
-        if troubles and not found:
-            raise OSError(next(iter(troubles.values())))
-        return [address for place in listed for address in found.get(place, ())]
+        found, errors = await resolve_all(targets, self.resolve, math.inf)
+        if errors and not found:
+            raise OSError(next(iter(errors.values())))
+        return [address for endpoint in targets for address in found.get(endpoint, ())]
 
-    async def _run(self, host: str, look_up: _LookUp) -> None:
+    async def _run(self, host: str, lookup: _Lookup) -> None:
         try:
-            answers = await self._ask(host)
+            answers = await self._getaddrinfo(host)
             hosts = dict.fromkeys(str(at[0]).partition("%")[0] for *_, at in answers)
-            look_up.hosts = [normal(host) for host in hosts if not is_scoped(host)]
-            if hosts and not look_up.hosts:
+            lookup.hosts = [canonical_ip(host) for host in hosts if not is_scoped(host)]
+            if hosts and not lookup.hosts:
                 raise OSError(f"{host} has link-local addresses only")
-        except UnicodeError:  # no possible name: two dots in a row, or a label too long
-            look_up.error = socket.gaierror(socket.EAI_NONAME, f"{host!r} is no host name")
-        except Exception as error:  # noqa: BLE001  (it is raised for whoever waits)
-            look_up.error = error
-        look_up.done.set()
-        if not look_up.is_wanted:
-            del self._look_ups[host]
+        except UnicodeError:
+            # The name is malformed: it has an empty or overlong label.
+            lookup.error = socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name")
+        except Exception as error:  # noqa: BLE001
+            # `resolve` re-raises the error in the waiting task.
+            lookup.error = error
+        lookup.done.set()
+        if not lookup.is_wanted:
+            del self._lookups[host]
 
-    async def _ask(self, host: str) -> Sequence[tuple[Any, ...]]:
-        ask = partial(trio.socket.getaddrinfo, host, 0, type=socket.SOCK_DGRAM)
-        custom = trio.socket.set_custom_hostname_resolver(None)  # the only way to read it
+    async def _getaddrinfo(self, host: str) -> Sequence[tuple[Any, ...]]:
+        getaddrinfo = partial(trio.socket.getaddrinfo, host, 0, type=socket.SOCK_DGRAM)
+        # trio has no getter for the custom resolver, so swap it out and back.
+        custom = trio.socket.set_custom_hostname_resolver(None)
         trio.socket.set_custom_hostname_resolver(custom)
-        if custom is not None or not host.isascii():  # trio knows more of such names than Python
+        # trio supports IDNA 2008 for non-ASCII names, whereas the standard library does not.
+        if custom is not None or not host.isascii():
             async with self._limiter:
-                return await ask()
+                return await getaddrinfo()
         return await trio.to_thread.run_sync(
             partial(socket.getaddrinfo, host, 0, type=socket.SOCK_DGRAM),
             abandon_on_cancel=True,
@@ -240,8 +249,8 @@ class Resolver:
         )
 
 
-class _LookUp:
-    """A look-up that is under way, or done."""
+class _Lookup:
+    """A lookup that is in flight or finished."""
 
     def __init__(self) -> None:
         self.done = trio.Event()

@@ -1,32 +1,37 @@
-"""Hosts and ports in SRV records (RFC 2782), for `dns+srv://`; dnspython asks the name servers."""
+"""Looks up SRV records (RFC 2782) for `dns+srv://` seeds, using dnspython."""
 
 from __future__ import annotations
 
 import dns.exception
 import dns.resolver
 
-SERVICE = "_coterie._udp."
-"""Begins the name that is asked for where the given one has no such records."""
+SERVICE_PREFIX = "_coterie._udp."
+"""The prefix to retry with if the name itself has no SRV records."""
 
-SECONDS = 10.0
-"""Seconds for one look-up: enough for a second try at each of two name servers."""
+LOOKUP_TIMEOUT_SECONDS = 10.0
+"""Long enough for two attempts at each of two name servers."""
 
 
-def places(name: str) -> list[tuple[str, int]]:
-    """Each host with its port, the preferred ones first; `OSError` when there are none."""
+def query_srv(name: str) -> list[tuple[str, int]]:
+    """Return the targets of `name` as (host, port), best first. Raises `OSError` if there are
+    none.
+    """
     resolver = dns.resolver.Resolver()
-    names = [name] if name.startswith("_") else [name, SERVICE + name]
-    trouble = f"{name} has no SRV records"
-    for asked in names:
+    names = [name] if name.startswith("_") else [name, SERVICE_PREFIX + name]
+    failure = f"{name} has no SRV records"
+    for candidate in names:
         try:
-            records = resolver.resolve(asked, "SRV", lifetime=SECONDS, search=True)
+            records = resolver.resolve(
+                candidate, "SRV", lifetime=LOOKUP_TIMEOUT_SECONDS, search=True
+            )
         except (dns.resolver.NoAnswer, dns.resolver.NXDOMAIN):
             continue
         except dns.exception.DNSException as error:
-            trouble = str(error)
+            failure = str(error)
             continue
         ordered = sorted(records, key=lambda record: (record.priority, -record.weight))
-        found = [(record.target.to_text(omit_final_dot=True), record.port) for record in ordered]
-        if found := [*filter(all, found)]:  # "." says: no such service
-            return found
-    raise OSError(trouble)
+        targets = [(record.target.to_text(omit_final_dot=True), record.port) for record in ordered]
+        # A target of "." means that the service is not available.
+        if targets := [*filter(all, targets)]:
+            return targets
+    raise OSError(failure)

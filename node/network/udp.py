@@ -1,7 +1,8 @@
-"""The UDP socket of a node, and the addresses around it.
+"""A node's UDP socket, and helpers for IP addresses and network interfaces.
 
-A socket at `[::]` exchanges datagrams with IPv4 addresses as well, which the kernel writes as IPv6
-addresses like `::ffff:10.0.0.5`. Here and in the protocol each has one form, the usual one.
+A dual-stack socket bound to `[::]` also exchanges datagrams with IPv4 hosts, which the kernel
+reports as IPv4-mapped addresses such as `::ffff:10.0.0.5`. This module converts them, so that the
+protocol sees a single canonical form of each address.
 """
 
 from __future__ import annotations
@@ -22,66 +23,69 @@ from coterie.node.errors import StartError
 
 try:
     import fcntl
-except ModuleNotFoundError:  # every node needs this module, and the client of agents does not
-    raise ImportError("a node runs on Linux and macOS, and not on Windows; try: WSL") from None
+except ModuleNotFoundError:
+    # The platform check is here because every node imports this module, but the HTTP client does
+    # not.
+    raise ImportError("a node runs on Linux and macOS, but not on Windows; try: use WSL") from None
 
 GOSSIP_PORT = 7847
-"""The usual port of members."""
+"""The default gossip port."""
 
-RECEIVE_BUFFER = 1 << 20
-"""Bytes of receive buffer asked of the kernel, so that a burst of datagrams survives while this
-process is busy. It may grant fewer.
+RECEIVE_BUFFER_BYTES = 1 << 20
+"""The requested size of the receive buffer, which absorbs bursts while the process is busy. The
+kernel may grant less.
 """
 
-MAPPED = "::ffff:"
-"""The beginning of an IPv4 address as a socket for IPv6 has it (RFC 4291, 2.5.5.2)."""
+IPV4_MAPPED_PREFIX = "::ffff:"
+"""The prefix of an IPv4-mapped IPv6 address (RFC 4291, section 2.5.5.2)."""
 
-OUTSIDE = ("2001:db8::1", "192.0.2.1")
-"""Addresses for documentation, which no network has: only a default route leads there."""
+DOCUMENTATION_ADDRESSES = ("2001:db8::1", "192.0.2.1")
+"""Addresses reserved for documentation. No network uses them, so they match only the default
+route.
+"""
 
 SIOCGIFADDR = 0x8915
-"""The request for a network card's IPv4 address, from linux/sockios.h; netdevice(7)."""
+"""The ioctl that returns an interface's IPv4 address; see linux/sockios.h and netdevice(7)."""
 
 IFREQ_BYTES = 40
-"""The size of its `struct ifreq`: 16 bytes of name, then the address of the kind `sockaddr_in`."""
+"""The size of `struct ifreq`: a 16-byte name followed by a `sockaddr_in`."""
 
-DISCARD = 9
-"""A port for `connect`, which sends nothing on a UDP socket."""
+DISCARD_PORT = 9
+"""A placeholder port for `connect`, which sends nothing on a UDP socket."""
 
 
-class DualSocket(socket.socket):
-    """A socket for both address families; IPv4 addresses have their usual form."""
+class DualStackSocket(socket.socket):
+    """A dual-stack socket that accepts and returns IPv4 addresses in their unmapped form."""
 
     def recvfrom(self, bufsize: int, flags: int = 0) -> tuple[bytes, Any]:
-        """The next datagram and its sender."""
         data, source = super().recvfrom(bufsize, flags)
         return data, (plain(source[0]), *source[1:])
 
-    def sendto(  # type: ignore[override]  # the form with flags has no use here
+    # The overload with flags is never used.
+    def sendto(  # type: ignore[override]
         self, data: bytes, address: tuple[str, int], /
     ) -> int:
-        """Send to an address of either family."""
         host, port = address
-        return super().sendto(data, (host if ":" in host else MAPPED + host, port))
+        return super().sendto(data, (host if ":" in host else IPV4_MAPPED_PREFIX + host, port))
 
 
 class TwoSockets:
-    """A socket for each family, at addresses of their own: used as one."""
+    """An IPv4 socket and an IPv6 socket, each with its own address, that act as a single socket."""
 
-    def __init__(self, old: socket.socket, new: socket.socket) -> None:
-        """Those for IPv4 and for IPv6."""
-        self.parts = old, new
+    def __init__(self, ipv4: socket.socket, ipv6: socket.socket) -> None:
+        self.parts = ipv4, ipv6
         self._next = 0
         self._ready = select.epoll()
         for part in self.parts:
-            self._ready.register(part, select.EPOLLIN)  # errors are told in any case
+            # epoll always reports errors, so EPOLLERR is not needed.
+            self._ready.register(part, select.EPOLLIN)
 
     def fileno(self) -> int:
-        """A descriptor that is readable when one of the two sockets is."""
+        """Return a descriptor that is readable whenever either socket is."""
         return self._ready.fileno()
 
     def recvfrom(self, bufsize: int, /) -> tuple[bytes, Any]:
-        """The next datagram and its sender, by turns; `BlockingIOError` if there is none."""
+        """Receive from the sockets in alternation. Raises `BlockingIOError` if both are empty."""
         self._next = 1 - self._next
         try:
             return self.parts[self._next].recvfrom(bufsize)
@@ -89,94 +93,101 @@ class TwoSockets:
             return self.parts[1 - self._next].recvfrom(bufsize)
 
     def sendto(self, data: bytes, address: tuple[str, int], /) -> int:
-        """Send from the address of the same family."""
+        """Send from the socket with the same family as `address`."""
         return self.parts[":" in address[0]].sendto(data, address)
 
     def close(self) -> None:
-        """Release both addresses."""
         self._ready.close()
         for part in self.parts:
             part.close()
 
 
 def parts_of(sock: Any) -> tuple[socket.socket, ...]:
-    """The sockets of the kernel behind one that a node uses; none if it is simulated."""
+    """Return the OS sockets underlying `sock`. A simulated socket has none."""
     if isinstance(sock, TwoSockets):
         return sock.parts
     return (sock,) if isinstance(sock, socket.socket) else ()
 
 
 def plain(host: str) -> str:
-    """An IP address from the kernel in its usual form: an IPv4 address as such, and a link-local
-    one without the network card.
-    """
-    return host.removeprefix(MAPPED) if "." in host else host.partition("%")[0]
+    """Strip the IPv4-mapped prefix or the zone from an address that the kernel returned."""
+    return host.removeprefix(IPV4_MAPPED_PREFIX) if "." in host else host.partition("%")[0]
 
 
-def normal(host: str) -> str:
-    """Any form of an IP address in its usual form; `ValueError` for other text."""
+def canonical_ip(host: str) -> str:
+    """Return the canonical form of an IP address. Raises `ValueError` for any other string."""
     ip = ipaddress.ip_address(host)
     return str((ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None) or ip)
 
 
 def bind_all(addresses: Sequence[Address]) -> socket.socket | TwoSockets:
-    """A socket at one address, or at one of each family; `StartError` when it cannot be bound."""
+    """Bind one address, or one address per family. Raises `StartError` on failure."""
     if len(addresses) == 1:
-        return bind(addresses[0], claims=True)
-    old, new = sorted(addresses, key=lambda address: ":" in address.host)
+        return bind(addresses[0], take_over=True)
+    ipv4, ipv6 = sorted(addresses, key=lambda address: ":" in address.host)
     if not hasattr(select, "epoll"):
-        what = "this system cannot listen at two addresses"
-        raise StartError(what, remedy="--bind [::]")
-    first = bind(old, claims=True)
+        what = "cannot listen on two addresses on this operating system"
+        raise StartError(what, remedy="use --bind [::]")
+    first = bind(ipv4, take_over=True)
     try:
-        return TwoSockets(first, bind(new, claims=True))
+        return TwoSockets(first, bind(ipv6, take_over=True))
     except BaseException:
         first.close()
         raise
 
 
-def bind(address: Address, *, claims: bool = False) -> socket.socket:
-    """A non-blocking UDP socket at this address; `StartError` when it cannot be bound. One that
-    `claims` the usual port gets what arrives there in place of one that was `lent` it.
+def bind(address: Address, *, take_over: bool = False) -> socket.socket:
+    """Return a non-blocking UDP socket bound to `address`. Raises `StartError` on failure.
+
+    With `take_over`, the socket takes the default port from a socket that was marked with
+    `allow_takeover`.
     """
-    sock, remedy = None, "--bind 0.0.0.0"  # as on a machine without IPv6
+    # The first hint applies if the socket cannot even be created, as on a host without IPv6.
+    sock, remedy = None, "use --bind 0.0.0.0"
     try:
         sock = _open(address)
         sock.setblocking(False)  # noqa: FBT003
-        with suppress(OSError):  # some systems refuse what is beyond their limit
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
-        host, _, card = address.host.partition("%")
-        number = int(card) if card.isdecimal() else card and socket.if_nametoindex(card)
-        where = (host, address.port, 0, number) if card else tuple(address)
+        # Some systems reject a size above their limit instead of capping it.
+        with suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
+        host, _, interface = address.host.partition("%")
+        scope_id = (
+            int(interface)
+            if interface.isdecimal()
+            else interface and socket.if_nametoindex(interface)
+        )
+        sockaddr = (host, address.port, 0, scope_id) if interface else tuple(address)
         try:
-            sock.bind(where)
+            sock.bind(sockaddr)
         except OSError as error:
-            if error.errno != errno.EADDRINUSE or not (claims and _may_be_lent(address)):
+            if error.errno != errno.EADDRINUSE or not (take_over and _supports_takeover(address)):
                 raise
-            lent(sock)
-            sock.bind(where)  # fails unless the other socket is lent the port too
+            allow_takeover(sock)
+            # This fails unless the other socket has set SO_REUSEADDR too.
+            sock.bind(sockaddr)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
     except OSError as error:
         why = error.strerror or str(error)
         if sock is not None:
             sock.close()
-            remedy = "another --bind"
+            remedy = "use a different --bind"
         if error.errno == errno.EADDRINUSE:
-            why, remedy = "the port is taken", "another --bind, or port 0 for any free one"
+            why, remedy = "the port is taken", "use a different --bind, or port 0 for any free port"
         raise StartError(f"cannot listen on udp {address}", why=why, remedy=remedy) from None
     return sock
 
 
-def lent(sock: socket.socket) -> socket.socket:
-    """The socket, whose address a node that is started there may claim."""
+def allow_takeover(sock: socket.socket) -> socket.socket:
+    """Allow a node that starts later to take over the address of `sock`, and return `sock`."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return sock
 
 
-def _may_be_lent(address: Address) -> bool:
-    """Whether a socket that was lent this address hears no more once another one has claimed it.
-    Linux gives a datagram to the socket with the more exact address, and of two with the same one
-    to the later; but `0.0.0.0` is more exact than `::`. Other systems have other rules.
+def _supports_takeover(address: Address) -> bool:
+    """Return whether a new socket at `address` would receive all traffic instead of an older one.
+
+    Linux delivers a datagram to the socket with the most specific address, and on a tie to the
+    newest socket. `0.0.0.0` is more specific than `::`. Other systems have different rules.
     """
     return sys.platform == "linux" and address.port == GOSSIP_PORT and address.host != "::"
 
@@ -186,97 +197,104 @@ def _open(address: Address) -> socket.socket:
         return socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     if not is_everywhere(address):
         return socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-    sock = DualSocket(socket.AF_INET6, socket.SOCK_DGRAM)
-    with suppress(OSError):  # some systems have one family only at each socket
+    sock = DualStackSocket(socket.AF_INET6, socket.SOCK_DGRAM)
+    # Some systems do not support dual-stack sockets.
+    with suppress(OSError):
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
     return sock
 
 
-def advertised(bound: Address, called: Iterable[Address] = ()) -> str:
-    """The host that a node announces to other members, given those that it calls.
+def advertised(bound: Address, seeds: Iterable[Address] = ()) -> str:
+    """Return the host address to advertise for a socket at `bound` that joins through `seeds`.
 
-    For a socket at all addresses this is a guess: an address of this machine that others call, else
-    the one from which datagrams to them leave, else the one with the default route, else any.
-    Loopback comes last, since no other machine reaches it.
+    For a wildcard socket, this is a guess. In order of preference, it is a local address that is
+    listed as a seed, the source address of the route to a seed, the source address of the default
+    route, or the address of any interface. Loopback is the last resort, because other hosts cannot
+    reach it.
     """
     if not is_everywhere(bound):
         return plain(bound.host)
-    called = [to for to in called if can_send(bound, to)]
-    called = [to for to in called if not (is_loopback(to.host) or is_everywhere(to))]
-    ours = [to.host for to in called if to.port == bound.port and is_local(to.host)]
-    outside = (host for host in OUTSIDE if can_send(bound, Address(host, DISCARD)))
-    sources = (source_towards(host) for host in (*(to.host for to in called), *outside))
-    cards = (host for host in of_network_cards() if can_send(bound, Address(host, DISCARD)))
-    for host in chain(ours, sources, cards):
+    seeds = [to for to in seeds if can_send(bound, to)]
+    seeds = [to for to in seeds if not (is_loopback(to.host) or is_everywhere(to))]
+    local_seeds = [to.host for to in seeds if to.port == bound.port and is_local(to.host)]
+    outside = (
+        host for host in DOCUMENTATION_ADDRESSES if can_send(bound, Address(host, DISCARD_PORT))
+    )
+    sources = (source_address_for(host) for host in (*(to.host for to in seeds), *outside))
+    fallbacks = (
+        host for host in all_interface_addresses() if can_send(bound, Address(host, DISCARD_PORT))
+    )
+    for host in chain(local_seeds, sources, fallbacks):
         if host and not is_loopback(host) and not is_scoped(host):
             return host
     return "::1" if ":" in bound.host else "127.0.0.1"
 
 
 def other_family(bound: Address, first: Address) -> Address | None:
-    """The second address that a node announces whose socket is at all addresses of both families;
-    None if this machine has none that other machines reach.
+    """Return the address to advertise in addition to `first` for a dual-stack wildcard socket.
+
+    Returns None if the host has no routable address in the other family.
     """
     if bound.host != "::" or is_loopback(first.host):
         return None
-    outside = next(host for host in OUTSIDE if (":" in host) != (":" in first.host))
-    host = source_towards(outside)
+    outside = next(host for host in DOCUMENTATION_ADDRESSES if (":" in host) != (":" in first.host))
+    host = source_address_for(outside)
     if host is None or is_loopback(host) or is_scoped(host):
         return None
     return Address(host, first.port)
 
 
-def of_network_cards() -> Iterator[str]:
-    """The addresses of this machine's network cards, as far as Linux tells them; none elsewhere."""
-    found = [host for card in cards() for host in of_card(card)]
+def all_interface_addresses() -> Iterator[str]:
+    """Yield the addresses of all network interfaces, IPv6 first. Yields nothing except on Linux."""
+    found = [host for interface in cards() for host in of_card(interface)]
     yield from sorted(found, key=lambda host: ":" not in host)
 
 
 def cards() -> list[str]:
-    """The names of this machine's network cards."""
+    """Return the names of this host's network interfaces."""
     with suppress(OSError):
         return [name for _, name in socket.if_nameindex()]
     return []
 
 
-def of_card(card: str) -> list[str]:
-    """The addresses of a network card, as far as Linux tells them: of IPv6 first."""
+def of_card(interface: str) -> list[str]:
+    """Return the addresses of `interface`, IPv6 first. The list is empty except on Linux."""
     found: list[str] = []
     with suppress(OSError), Path("/proc/net/if_inet6").open() as file:
         for line in file:
             digits, *_, name = line.split()
-            if name == card:
+            if name == interface:
                 found.append(str(ipaddress.IPv6Address(bytes.fromhex(digits))))
     if sys.platform == "linux":
         with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            request = card.encode().ljust(IFREQ_BYTES, b"\0")
+            request = interface.encode().ljust(IFREQ_BYTES, b"\0")
             found.append(socket.inet_ntoa(fcntl.ioctl(probe, SIOCGIFADDR, request)[20:24]))
     return found
 
 
-def source_towards(host: str) -> str | None:
-    """The address of this machine from which datagrams to this host leave; None without a route.
+def source_address_for(host: str) -> str | None:
+    """Return the local source address of the route to `host`, or None if there is no route.
 
-    Connecting a UDP socket finds it out; no datagram is sent.
+    Connecting a UDP socket selects the route without sending anything.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, DISCARD))
+            probe.connect((host, DISCARD_PORT))
             return str(probe.getsockname()[0])
     except OSError:
         return None
 
 
 def can_send(bound: Address, to: Address) -> bool:
-    """Whether a socket that is bound there can send to an address of this kind."""
+    """Return whether a socket at `bound` can send to the address family and scope of `to`."""
     if is_scoped(to.host) and not is_scoped(bound.host):
         return False
     return (":" in bound.host) == (":" in to.host) or bound.host == "::"
 
 
 def is_number(host: str) -> bool:
-    """Whether a host is an IP address, and not a name."""
+    """Return whether `host` is an IP address rather than a name."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -285,24 +303,27 @@ def is_number(host: str) -> bool:
 
 
 def is_everywhere(bound: Address) -> bool:
-    """Whether a socket with this address listens at every address of its machine."""
+    """Return whether `bound` is a wildcard address."""
     return ipaddress.ip_address(bound.host).is_unspecified
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches the address."""
     return ipaddress.ip_address(host).is_loopback
 
 
 def is_scoped(host: str) -> bool:
-    """Whether an address means nothing without the network card: a link-local one of IPv6."""
+    """Return whether `host` is an IPv6 link-local address, which is ambiguous without an
+    interface.
+    """
     ip = ipaddress.ip_address(host)
     return ip.version == 6 and ip.is_link_local
 
 
 def is_local(host: str) -> bool:
-    """Whether this address is one of this machine: whether datagrams to it leave from itself. That
-    it can be bound says nothing where `ip_nonlocal_bind` is set.
+    """Return whether `host` is an address of this host.
+
+    The test is whether the route to `host` has `host` as its source. Trying to bind it would not
+    work, because any address can be bound when `ip_nonlocal_bind` is set.
     """
     ip = ipaddress.ip_address(host)
-    return ip.is_loopback or ip.is_unspecified or source_towards(host) == str(ip)
+    return ip.is_loopback or ip.is_unspecified or source_address_for(host) == str(ip)

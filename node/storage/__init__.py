@@ -1,1 +1,1 @@
-"""What a node keeps on its disk, and what it gives away or erases."""
+"""Persistent storage of a node: the database, encryption at rest, backups, limits and erasure."""

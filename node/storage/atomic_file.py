@@ -1,4 +1,4 @@
-"""A file that is there as a whole or not at all."""
+"""Atomic file replacement: write to a temporary file, fsync it, then rename it."""
 
 from __future__ import annotations
 
@@ -8,50 +8,52 @@ from contextlib import suppress
 
 from coterie.node.errors import NodeError
 
-ACCESS_LIST = "system.posix_acl_access"
+ACL_ATTRIBUTE = "system.posix_acl_access"
 
 
 class WholeFile:
-    """A file that gets its name when it is complete. Before, it is beside its place, and readable
-    for this user alone.
+    """A file that appears at its path only when it is complete.
+
+    Until `finish` is called, the data is in a temporary file in the same directory, which only the
+    current user can read.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """`OSError` when it cannot be made."""
+        """Create the temporary file. Raises `OSError` on failure."""
         self._path = os.path.realpath(path)
         if os.path.exists(self._path) and not os.path.isfile(self._path):
-            what = f"{os.fspath(path)!r} is no file that could be replaced"
-            raise NodeError(what, remedy="the name of a new one")
-        self._beside = f"{self._path}.{os.getpid()}-{os.urandom(4).hex()}.part"
+            what = f"cannot replace {os.fspath(path)!r}: it is not a regular file"
+            raise NodeError(what, remedy="choose a new file name")
+        self._temp_path = f"{self._path}.{os.getpid()}-{os.urandom(4).hex()}.part"
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         try:
-            self._file = os.fdopen(os.open(self._beside, flags, 0o600), "wb")
+            self._file = os.fdopen(os.open(self._temp_path, flags, 0o600), "wb")
         except OSError as error:
             error.filename = os.fspath(path)
             raise
 
     def write(self, data: bytes) -> None:
-        """Write the next part."""
         self._file.write(data)
 
-    def resemble(self, former: os.stat_result | None, mode: int) -> None:
-        """Give it this mode, and the owner and the access list of a `former` file in its place;
-        `OSError` when this user may not.
+    def resemble(self, previous: os.stat_result | None, mode: int) -> None:
+        """Set `mode`, and copy the owner and ACL of the file being replaced, whose status is
+        `previous`. Raises `OSError` if the current user is not permitted to.
         """
-        own = self._file.fileno()
-        new = os.fstat(own)
-        if former and (new.st_uid, new.st_gid) != (former.st_uid, former.st_gid):
-            os.fchown(own, former.st_uid, former.st_gid)
-        os.fchmod(own, stat.S_IMODE(mode))
-        with suppress(OSError, AttributeError):  # there is none, or this is no Linux
-            os.setxattr(own, ACCESS_LIST, os.getxattr(self._path, ACCESS_LIST))
+        fd = self._file.fileno()
+        current = os.fstat(fd)
+        if previous and (current.st_uid, current.st_gid) != (previous.st_uid, previous.st_gid):
+            os.fchown(fd, previous.st_uid, previous.st_gid)
+        os.fchmod(fd, stat.S_IMODE(mode))
+        # The old file may have no ACL, and only Linux has these functions.
+        with suppress(OSError, AttributeError):
+            os.setxattr(fd, ACL_ATTRIBUTE, os.getxattr(self._path, ACL_ATTRIBUTE))
 
     def finish(self) -> None:
-        """Give the file its name, when it is on the disk."""
+        """Flush the file to disk and rename it to its final path."""
         self._file.flush()
         os.fsync(self._file.fileno())
         self._file.close()
-        os.replace(self._beside, self._path)
+        os.replace(self._temp_path, self._path)
         directory = os.open(os.path.dirname(self._path), os.O_RDONLY)
         try:
             os.fsync(directory)
@@ -59,8 +61,9 @@ class WholeFile:
             os.close(directory)
 
     def discard(self) -> None:
-        """Remove what was written, if the file has no name yet."""
-        with suppress(OSError):  # the disk is full, and the last part is written once more
+        """Remove the temporary file. Does nothing after `finish`."""
+        # On a full disk, `close` fails too, because it retries the buffered write.
+        with suppress(OSError):
             self._file.close()
         with suppress(FileNotFoundError):
-            os.unlink(self._beside)
+            os.unlink(self._temp_path)

@@ -1,12 +1,16 @@
-"""The file of a backup, and how a node makes and restores one while it goes on.
+"""The backup file format, and online backup and restore.
 
-A file has a line with its version, then the pieces of `coterie.crdt.backup`, each after its length,
-and at the end a length of 0 and a hash of all before it. It is read to its end before anything is
-restored, so a damaged one changes nothing. It has the data alone: no key, name, address or secret.
+    header     "coterie backup VERSION" and a newline
+    chunks     the output of `coterie.crdt.backup`, each chunk prefixed with its length
+    trailer    a length of 0, then a hash of all preceding bytes
 
-Where the cluster has a secret, the last piece is a *seal*, which only members with that secret can
-make. Without it, values that would be unpickled are left out of a restore from outside. To releases
-that know no seal, it is a piece without any keys. Passphrases can be tried on it, as on a datagram.
+A restore verifies the whole file first, so a corrupt backup changes nothing. A backup contains only
+data: no keys, member names, addresses or secrets.
+
+If the cluster has a secret, the last chunk is a MAC that only members with that secret can compute.
+An untrusted restore of a file without a valid MAC skips the values that an adapter would unpickle.
+Older releases read the MAC as an empty fragment. Like a captured datagram, the MAC lets an attacker
+guess passphrases offline.
 """
 
 from __future__ import annotations
@@ -36,133 +40,142 @@ from coterie.node.errors import BackupError
 from coterie.node.pickle_policy import is_unpickled
 from coterie.node.storage.atomic_file import WholeFile
 
-FORMAT = 1
-"""The version of the file. A later one may have other pieces, so others are refused."""
+FORMAT_VERSION = 1
+"""The version of the file format. Other versions are rejected, since their chunks may differ."""
 
-BEGINNING = b"coterie backup "
-HEAD = BEGINNING + b"%d\n" % FORMAT
+MAGIC = b"coterie backup "
+HEADER = MAGIC + b"%d\n" % FORMAT_VERSION
 
 LENGTH = struct.Struct(">I")
 HASH_BYTES = 32
 
-BLOCK = 2**18
-"""The bytes that are written or read at a time."""
+BLOCK_BYTES = 2**18
+"""The size of each read and write."""
 
-BUSY = 0.05
-"""Seconds between two looks whether a comparison with a member has ended."""
+RANGE_SYNC_POLL_SECONDS = 0.05
+"""How often a restore checks whether a range sync in progress has finished."""
 
-GAPS_MAX = 1000
-"""The most gaps that a restore may leave in the causal context of a member. Each adds five bytes to
-every message with data, until a member fills it."""
+MAX_CONTEXT_GAPS = 1000
+"""The maximum number of gaps that a restore may leave in the causal context. Each gap adds five
+bytes to every data message until some member fills it.
+"""
 
-TRUSTING = "`Node.restore` in a program that trusts the file"
+TRUSTING = "call `Node.restore` in a program that trusts the file"
 
 
 class Restored(NamedTuple):
-    """What a restore has done."""
+    """The result of a restore."""
 
     written: int
-    """The entries that were written again."""
+    """The number of deleted entries that were rewritten."""
     left_out: int
-    """The values that were left out, because they would be unpickled."""
+    """The number of values that were skipped because they would be unpickled."""
 
 
-def framed(pieces: Iterable[bytes], key: bytes = b"") -> Iterator[bytes]:
-    """The contents of a file with these pieces, sealed with the key if there is one."""
-    digest = blake2b(HEAD, digest_size=HASH_BYTES)
-    yield HEAD
-    for piece in pieces:
-        part = LENGTH.pack(len(piece)) + piece
-        digest.update(part)
-        yield part
+def encode_backup(chunks: Iterable[bytes], key: bytes = b"") -> Iterator[bytes]:
+    """Yield the bytes of a backup file that contains `chunks`, with a MAC if `key` is not empty."""
+    digest = blake2b(HEADER, digest_size=HASH_BYTES)
+    yield HEADER
+    for chunk in chunks:
+        frame = LENGTH.pack(len(chunk)) + chunk
+        digest.update(frame)
+        yield frame
     if key:
-        part = _seal(digest.digest(), key)
-        digest.update(part)
-        yield part
+        frame = _mac_chunk(digest.digest(), key)
+        digest.update(frame)
+        yield frame
     end = LENGTH.pack(0)
     digest.update(end)
     yield end + digest.digest()
 
 
-def _seal(before: bytes, key: bytes) -> bytes:
-    """The piece that seals a file whose contents before it have this hash, after its length."""
-    name = blake2b(before, digest_size=HASH_BYTES, key=key, person=b"coterie backup").hexdigest()
-    piece = encode(STORE, Fragment({}, CausalContext([(name, 1, 1)])))
-    return LENGTH.pack(len(piece)) + piece
+def _mac_chunk(prefix_hash: bytes, key: bytes) -> bytes:
+    """Return the length-prefixed MAC chunk for a file whose preceding bytes hash to
+    `prefix_hash`.
+    """
+    name = blake2b(
+        prefix_hash, digest_size=HASH_BYTES, key=key, person=b"coterie backup"
+    ).hexdigest()
+    chunk = encode(STORE, Fragment({}, CausalContext([(name, 1, 1)])))
+    return LENGTH.pack(len(chunk)) + chunk
 
 
-def check(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
-    """Whether a backup is sealed with one of these keys. `BackupError` unless the file, from its
-    beginning, is one whole backup of this format.
+def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
+    """Verify a backup file, and return whether its MAC is valid for one of `keys`.
+
+    Raises `BackupError` unless the file is exactly one intact backup in the current format.
     """
     file.seek(0)
-    line = file.readline(len(HEAD) + 20)
-    if line != HEAD:
-        if HEAD.startswith(line) and line:
-            raise _damaged("its end is missing")
-        version = line.removeprefix(BEGINNING).strip()
-        if line.startswith(BEGINNING) and version.isdigit():
-            why = f"it has format {int(version)}, and this release reads format {FORMAT}"
-            raise BackupError("the backup cannot be read", why=why, remedy="a later release")
-        what, why = "this is no backup", "it does not begin like one"
-        raise BackupError(what, why=why, remedy="a file that `coterie backup` wrote")
+    line = file.readline(len(HEADER) + 20)
+    if line != HEADER:
+        if HEADER.startswith(line) and line:
+            raise _damaged("the file is truncated")
+        version = line.removeprefix(MAGIC).strip()
+        if line.startswith(MAGIC) and version.isdigit():
+            why = f"it has format {int(version)}, and this release reads format {FORMAT_VERSION}"
+            raise BackupError("cannot read the backup", why=why, remedy="upgrade coterie")
+        what, why = "the file is not a backup", "invalid header"
+        raise BackupError(what, why=why, remedy="use a file written by `coterie backup`")
     digest = blake2b(line, digest_size=HASH_BYTES)
-    whole = digest.copy()
+    # Keep the hash state before and after the last chunk, which may be the MAC.
+    after_last = digest.copy()
     while True:
-        before_last, whole = whole, digest.copy()
-        head = file.read(LENGTH.size)
-        digest.update(head)
-        if len(head) < LENGTH.size:
-            raise _damaged("its end is missing")
-        (left,) = LENGTH.unpack(head)
-        if not left:
+        before_last, after_last = after_last, digest.copy()
+        length_prefix = file.read(LENGTH.size)
+        digest.update(length_prefix)
+        if len(length_prefix) < LENGTH.size:
+            raise _damaged("the file is truncated")
+        (remaining,) = LENGTH.unpack(length_prefix)
+        if not remaining:
             break
-        while left:
-            block = file.read(min(left, BLOCK))
+        while remaining:
+            block = file.read(min(remaining, BLOCK_BYTES))
             if not block:
-                raise _damaged("its end is missing")
+                raise _damaged("the file is truncated")
             digest.update(block)
-            left -= len(block)
+            remaining -= len(block)
     end = file.read(HASH_BYTES + 1)
     if len(end) < HASH_BYTES:
-        raise _damaged("its end is missing")
+        raise _damaged("the file is truncated")
     if end != digest.digest():
-        raise _damaged("it was changed after it was written")
+        raise _damaged("checksum mismatch")
     for key in keys:
-        sealed = before_last.copy()
-        sealed.update(_seal(before_last.digest(), key))
-        if compare_digest(sealed.digest(), whole.digest()):
+        expected = before_last.copy()
+        expected.update(_mac_chunk(before_last.digest(), key))
+        if compare_digest(expected.digest(), after_last.digest()):
             return True
     return False
 
 
-def pieces_in(file: BinaryIO) -> Iterator[bytes]:
-    """The pieces of a file that was checked."""
-    file.seek(len(HEAD))
+def read_chunks(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the chunks of a file that has passed `verify`."""
+    file.seek(len(HEADER))
     while size := LENGTH.unpack(file.read(LENGTH.size))[0]:
         yield file.read(size)
 
 
 def _damaged(why: str) -> BackupError:
-    return BackupError("the backup is damaged", why=why, remedy="another backup")
+    return BackupError("the backup is damaged", why=why, remedy="use another backup")
 
 
-async def contents(peer: Peer, told: set[Any], key: bytes) -> AsyncGenerator[bytes, None]:
-    """The contents of a file, sealed with the key if there is one: what a peer holds at some moment
-    from now on. Other tasks run after each step. What is in `told` has a method `notice`, which is
-    called with each key that changes.
+async def contents(peer: Peer, observers: set[Any], key: bytes) -> AsyncGenerator[bytes, None]:
+    """Yield the blocks of a backup of `peer`, with a MAC if `key` is not empty.
+
+    The backup is a consistent snapshot of some point in time after the call. It is built
+    incrementally, so other tasks keep running. To track concurrent writes, it adds itself to
+    `observers`: the caller must call `notice` on each observer for every key that changes.
     """
     backup = Backup(peer.store)
-    told.add(backup)
+    observers.add(backup)
     try:
         while backup.advance():
             await trio.lowlevel.checkpoint()
     finally:
-        told.discard(backup)
+        observers.discard(backup)
     block = bytearray()
-    for part in framed(backup.pieces(), key):
-        block += part
-        if len(block) >= BLOCK:
+    for frame in encode_backup(backup.pieces(), key):
+        block += frame
+        if len(block) >= BLOCK_BYTES:
             yield bytes(block)
             block.clear()
         await trio.lowlevel.checkpoint()
@@ -170,8 +183,9 @@ async def contents(peer: Peer, told: set[Any], key: bytes) -> AsyncGenerator[byt
 
 
 async def save(path: str | os.PathLike[str], blocks: AsyncGenerator[bytes, None]) -> None:
-    """Write a file; it gets its name when it is complete."""
-    # Not one of trio's common threads: blocking calls of the user may occupy all of them.
+    """Write `blocks` to `path` atomically."""
+    # Use a private limiter, because the application's blocking calls may exhaust trio's default
+    # one.
     in_thread = partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1))
     file = WholeFile(path)
     try:
@@ -187,24 +201,34 @@ async def join(
     peer: Peer,
     file: BinaryIO,
     clock: Callable[[], int],
-    step: Callable[[], None],
+    on_progress: Callable[[], None],
     *,
     undelete: bool,
     keys: Collection[bytes] | None,
     is_gone: bool,
 ) -> Restored:
-    """Join the backup in a file. `step` is called after each step, for what the peer has to do
-    then. `BackupError`, and nothing changes, for any other file.
+    """Merge the backup in `file` into the store of `peer`, incrementally.
 
-    Unless the file is sealed with one of the `keys`, values that would be unpickled are left out.
-    With None, the file is trusted. `is_gone` says that no member of the backup's cluster will come
-    back.
+    Args:
+        peer: The peer to restore into.
+        file: The backup file.
+        clock: Returns the peer's current time.
+        on_progress: Called after each slice of work, so that the caller can run the peer's effects.
+        undelete: Whether to rewrite the entries that were deleted after the backup.
+        keys: Unless the file has a valid MAC for one of these keys, values that would be unpickled
+            are skipped. None trusts the file.
+        is_gone: Whether the backup's cluster is gone for good, so that none of its members will
+            return.
+
+    Raises:
+        BackupError: The file is not a valid backup, or skipping values would leave too many gaps.
+            Nothing was changed.
     """
     in_thread = partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1))
-    is_trusted = await in_thread(check, file, keys or ()) or keys is None
+    is_trusted = await in_thread(verify, file, keys or ()) or keys is None
     left_out, dots = 0, CausalContext()
     try:
-        for _, fragment in ranges(pieces_in(file)):
+        for _, fragment in ranges(read_chunks(file)):
             for leaf, entry in () if is_trusted else fragment.entries.items():
                 if _is_unpickled(leaf, entry):
                     left_out += 1
@@ -213,45 +237,47 @@ async def join(
             await trio.lowlevel.checkpoint()
     except CrdtError as error:
         raise _damaged(str(error)) from None
+    # The dots of skipped values stay out of the causal context, so that a member that has those
+    # values can still deliver them. If no such member will return, the gaps could never be filled.
     if is_gone:
         dots = NOTHING
-    elif sum(1 for _ in dots.beyond(peer.store.context)) > GAPS_MAX:
+    elif sum(1 for _ in dots.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:
         raise BackupError(
-            "the backup is restored only by a program",
-            why=f"it has {left_out} values that would be unpickled, and no seal of this cluster",
-            remedy=f"--take-rights if its own cluster is gone, or {TRUSTING}",
+            "cannot restore this untrusted backup",
+            why=f"it has {left_out} values that would be unpickled, and no MAC from this cluster",
+            remedy=f"pass --take-rights if its original cluster is gone, or {TRUSTING}",
         )
 
-    def parts() -> Iterator[tuple[Range, Fragment]]:
-        whole = ranges(pieces_in(file))
-        return without(whole, _is_unpickled, dots, peer.store) if left_out else whole
+    def fragments() -> Iterator[tuple[Range, Fragment]]:
+        all_ranges = ranges(read_chunks(file))
+        return without(all_ranges, _is_unpickled, dots, peer.store) if left_out else all_ranges
 
     state = peer.whole_state()
     while not state.begin():
-        await trio.sleep(BUSY)
-        step()
+        await trio.sleep(RANGE_SYNC_POLL_SECONDS)
+        on_progress()
     try:
-        left = parts()
-        while state.join(left):
-            step()
+        pending = fragments()
+        while state.join(pending):
+            on_progress()
             await trio.lowlevel.checkpoint()
     finally:
         state.end(clock())
     if not undelete:
         return Restored(0, left_out)
-    again = Undelete(peer.store)
-    for _, fragment in parts():
-        again.take(fragment)
-        step()
+    undeleter = Undelete(peer.store)
+    for _, fragment in fragments():
+        undeleter.take(fragment)
+        on_progress()
         await trio.lowlevel.checkpoint()
-    while again.finish():
-        step()
+    while undeleter.finish():
+        on_progress()
         await trio.lowlevel.checkpoint()
-    return Restored(again.written, left_out)
+    return Restored(undeleter.written, left_out)
 
 
 def _is_unpickled(leaf: bytes, entry: Entry) -> bool:
-    """Whether a back end would unpickle one of the writes of a leaf."""
+    """Return whether an adapter would unpickle any of the writes in `entry`."""
     for _, _, _, payload in entry:
         value = payload.value if type(payload) is Timed else payload
         if type(value) is bytes and is_unpickled(parse_key(leaf)[0], value):

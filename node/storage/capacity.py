@@ -1,4 +1,4 @@
-"""The limits of a node: when it is full, and what it refuses then."""
+"""Enforces a node's memory, disk, key and value size limits on local writes."""
 
 from __future__ import annotations
 
@@ -13,26 +13,28 @@ from coterie.node.storage.disk import Disk
 
 log = logging.getLogger("coterie")
 
-NEARLY = 0.8
-"""The part of a limit from which on the log warns of it."""
+WARNING_THRESHOLD = 0.8
+"""The fraction of a limit at which a warning is logged."""
 
 
 def limits_of(
     config: Config, store: Store, disk: Disk | None, sharded: Callable[[], int] = lambda: 0
 ) -> Limits | None:
-    """The limits that a configuration sets for a store; None when it sets none. `sharded` are the
-    bytes of the entries of sharded maps, which count too.
+    """Return the write limits that `config` sets for `store`, or None if it sets none.
+
+    `sharded` returns the size of this node's sharded map entries, which count toward the memory
+    limit.
     """
     if (config.memory_limit, config.disk_limit, config.max_key, config.max_value) == (None,) * 4:
         return None
     warned: dict[str, None] = {}
 
     def full() -> str:
-        """Why this node is full; empty when it is not."""
+        """Return the reason why this node is full, or "" if it is not."""
         sizes = [("memory_limit", store.hashes.measure() + sharded(), config.memory_limit)]
         sizes += [("disk_limit", disk.used, config.disk_limit)] if disk is not None else []
         for field, size, limit in sizes:
-            if not isinstance(limit, int) or size < NEARLY * limit:
+            if not isinstance(limit, int) or size < WARNING_THRESHOLD * limit:
                 warned.pop(field, None)
                 continue
             if field not in warned:
@@ -48,5 +50,5 @@ def limits_of(
                 return f"this node is full, with {size} bytes of data ({field} is {limit})"
         return ""
 
-    # The configuration has made numbers of them.
+    # `Config` has already converted the sizes to integers.
     return Limits(key=config.max_key, value=config.max_value, full=full)  # type: ignore[arg-type]

@@ -1,15 +1,17 @@
-"""Whether the records on a disk are of one moment.
+"""A checksum over all records, which detects torn copies of the database.
 
-When a node writes while its files are copied, the copy may be of several moments. SQLite mostly
-opens it all the same. Then some records are old, and the causal context says that nothing is
-missing, so no other member would ever send the changes that are lost. The same goes for pages that
-a disk has lost. So each transaction also saves a sum over all records, and the next start compares
-it.
+If the files are copied while a node is writing, the copy can mix pages from different points in
+time, and SQLite usually opens it without complaint. Some records are then stale although the causal
+context claims that nothing is missing, so anti-entropy would never repair them. A disk that loses
+pages has the same effect. Each transaction therefore stores a checksum over all records, and the
+next start verifies it.
 
-Each record adds a number that is made of its CRC. A write subtracts that of the earlier record,
-which SQLite returns for many keys at once: Python waits for the interpreter's lock after each row.
+The checksum is a sum with a term per record, derived from the record's CRC, so it can be updated
+incrementally. A write adds the new term and subtracts the term of the previous record. SQLite
+returns the previous records of many keys in a single row, because Python has to reacquire the GIL
+after each row.
 
-A sealed record adds its first bytes, which are random, and others each time that it is written.
+The term of an encrypted record is the start of its nonce, which is different for every write.
 """
 
 from __future__ import annotations
@@ -22,102 +24,109 @@ from typing import NamedTuple, Self
 from zlib import crc32
 
 RECORD = b"\0sum"
-"""The key of the sum's own record, which is no part of it."""
+"""The key of the record that stores the checksum. The checksum does not cover this record."""
 
-BOOT = b"e"
-"""The key of a record that grows with each start of a node, also of one that keeps no sum: versions
-until 0.1 do not, and may have used the directory in between."""
+EPOCH_KEY = b"e"
+"""The key of the epoch record, which increases with every start. Releases up to 0.1 increase it but
+do not update the checksum, so a newer epoch shows that such a release has used the directory.
+"""
 
-LOOKED_AT = 4096
-"""The bytes of a value that count, beside its length. What a write changes comes first, and SQLite
-cannot return a gigabyte at once."""
+VALUE_PREFIX_BYTES = 4096
+"""The checksum covers the length of a value and this many leading bytes. The part that a write
+changes comes first, and SQLite cannot return a gigabyte in one row.
+"""
 
-EARLIER = (
+SELECT_PREVIOUS = (
     "SELECT group_concat(length(key) || ' ' || length(value) || ' ' || key"
     " || ifnull(substr(value, 1, 4096), ''), '') FROM records WHERE key IN"
 )
-"""Returns the earlier records of some keys, for `read`, as one text of bytes. (A part of an empty
-value is NULL, and so would be the whole.)"""
+"""The query whose result `sum_previous` parses: the stored records of some keys, concatenated. It
+needs `ifnull` because the `substr` of an empty value is NULL, which would make the whole record
+NULL.
+"""
 
-_HEAD = struct.Struct(">QQQ")
-_ROOM = 2**64
-
-
-class TornError(sqlite3.DatabaseError):
-    """The records are not of one moment."""
+_HEADER = struct.Struct(">QQQ")
+_MODULUS = 2**64
 
 
-def add_up(records: Mapping[bytes, bytes], *, sealed: bool = False) -> int:
-    """The sum of some records."""
+class TornCopyError(sqlite3.DatabaseError):
+    """The records are inconsistent: they were not all written at the same point in time."""
+
+
+def sum_records(records: Mapping[bytes, bytes], *, encrypted: bool = False) -> int:
+    """Return the sum of the terms of `records`."""
     values = records.values()
-    if sealed:
-        return add_up_sealed([*values])
-    return _sum(records, map(len, values), map(itemgetter(slice(LOOKED_AT)), values))
+    if encrypted:
+        return sum_encrypted([*values])
+    return _sum(records, map(len, values), map(itemgetter(slice(VALUE_PREFIX_BYTES)), values))
 
 
-def add_up_sealed(values: Sequence[bytes]) -> int:
-    """The sum of some sealed records."""
+def sum_encrypted(values: Sequence[bytes]) -> int:
+    """Return the sum of the terms of encrypted `values`."""
     numbers: tuple[int, ...] = struct.unpack(
         f">{len(values)}Q", b"".join([value[:8] for value in values])
     )
-    return sum(numbers) % _ROOM
+    return sum(numbers) % _MODULUS
 
 
-def read(earlier: bytes | None, *, sealed: bool) -> int:
-    """The sum of what `EARLIER` returned."""
-    if not earlier:
+def sum_previous(previous: bytes | None, *, encrypted: bool) -> int:
+    """Return the sum of the terms of the records in a result of `SELECT_PREVIOUS`."""
+    if not previous:
         return 0
-    keys, sizes, starts = zip(*_parse(earlier), strict=True)
-    return add_up_sealed(starts) if sealed else _sum(keys, sizes, starts)
+    keys, sizes, prefixes = zip(*_parse(previous), strict=True)
+    return sum_encrypted(prefixes) if encrypted else _sum(keys, sizes, prefixes)
 
 
-def _sum(keys: Iterable[bytes], sizes: Iterable[int], starts: Iterable[bytes]) -> int:
-    # Squares: the CRCs of equal changes differ by equal bits, which could cancel each other out.
-    return sum([crc * crc for crc in map(crc32, starts, map(crc32, keys, sizes))]) % _ROOM
+def _sum(keys: Iterable[bytes], sizes: Iterable[int], prefixes: Iterable[bytes]) -> int:
+    # Square each CRC. CRCs are linear, so identical changes to two records flip identical bits,
+    # which could cancel out in a plain sum.
+    return sum([crc * crc for crc in map(crc32, prefixes, map(crc32, keys, sizes))]) % _MODULUS
 
 
 def _parse(text: bytes) -> Iterable[tuple[bytes, int, bytes]]:
-    at = 0
-    while at < len(text):
-        key_size, size, _ = text[at : at + 42].split(b" ", 2)
-        key = at + len(key_size) + len(size) + 2
+    offset = 0
+    while offset < len(text):
+        key_size, size, _ = text[offset : offset + 42].split(b" ", 2)
+        key = offset + len(key_size) + len(size) + 2
         value = key + int(key_size)
-        at = value + min(int(size), LOOKED_AT)
-        yield text[key:value], int(size), text[value:at]
+        offset = value + min(int(size), VALUE_PREFIX_BYTES)
+        yield text[key:value], int(size), text[value:offset]
 
 
-class Sum(NamedTuple):
-    """The sum over all records, with what tells whether it is up to date."""
+class Checksum(NamedTuple):
+    """The checksum of all records, and the metadata that shows whether it is current."""
 
     total: int
-    boot: bytes
-    """The record `BOOT` at that time."""
-    place: tuple[int, int]
-    """Device and inode of the file: others show that it was copied."""
+    epoch: bytes
+    """The value of the epoch record when the checksum was computed."""
+    file_id: tuple[int, int]
+    """The device and inode of the database file, which differ in a copy."""
 
-    def encoded(self) -> bytes:
-        """The value of its record."""
-        device, inode = self.place
-        return _HEAD.pack(self.total % _ROOM, device % _ROOM, inode % _ROOM) + self.boot
+    def encode(self) -> bytes:
+        device, inode = self.file_id
+        return _HEADER.pack(self.total % _MODULUS, device % _MODULUS, inode % _MODULUS) + self.epoch
 
     @classmethod
-    def decoded(cls, value: bytes) -> Self:
-        """The sum in a record."""
-        if len(value) < _HEAD.size:
-            raise TornError("malformed record of the sum")
-        total, device, inode = _HEAD.unpack_from(value)
-        return cls(total, value[_HEAD.size :], (device, inode))
+    def decode(cls, value: bytes) -> Self:
+        if len(value) < _HEADER.size:
+            raise TornCopyError("malformed checksum record")
+        total, device, inode = _HEADER.unpack_from(value)
+        return cls(total, value[_HEADER.size :], (device, inode))
 
-    def check(self, saved: bytes | None) -> bool:
-        """Whether the file was copied since this record was saved; `TornError` when the records are
-        not those of that time. `self` is made of what was read.
+    def verify(self, saved: bytes | None) -> bool:
+        """Compare this freshly computed checksum with the `saved` record.
+
+        Returns whether the file has been copied since the record was written. Raises
+        `TornCopyError` on a mismatch.
         """
         if saved is None:
             return False
-        there = self.decoded(saved)
-        is_same = there.total == self.total % _ROOM
-        if there.boot > self.boot or (there.boot == self.boot and not is_same):
-            raise TornError(
-                "its records are not of one moment: it was copied while a node wrote, or is damaged"
+        stored = self.decode(saved)
+        matches = stored.total == self.total % _MODULUS
+        # A checksum from an older epoch is merely outdated; see `EPOCH_KEY`.
+        if stored.epoch > self.epoch or (stored.epoch == self.epoch and not matches):
+            raise TornCopyError(
+                "checksum mismatch: the database is corrupt, or it was"
+                " copied while a node was writing to it"
             )
-        return there.place != self.place
+        return stored.file_id != self.file_id

@@ -1,17 +1,19 @@
-"""The state of a node on disk: records in SQLite. No other module touches it.
+"""Persists a node's state as key-value records in SQLite.
 
-All records that wait when the disk is free are saved in one transaction, so many writes share one
-fsync. A transaction is on the disk when `flush` returns (write-ahead log, synchronous=FULL).
+Writes use group commit: all records that are queued when the disk becomes idle go into one
+transaction and share one fsync. A transaction is durable when `flush` returns (WAL mode with
+synchronous=FULL).
 
-The directory is locked while it is open: two processes with one directory would use one identity.
-SQLite locks its own file, but the system drops that lock as soon as this process closes any
-descriptor of the file, for example after copying it. So there is a lock file beside it. Versions
-without the lock file open the database for themselves alone, which SQLite refuses as long as it is
-open here. Programs that only read it, like SQLite's own backup, are let in.
+The directory is locked while it is open, because two processes with the same directory would share
+an identity. SQLite's own lock is not enough: the OS drops a POSIX lock as soon as the process
+closes any descriptor of the file, for example after copying it. So there is a separate lock file.
+Older releases without the lock file open the database in exclusive mode, which SQLite refuses while
+it is open here. Read-only programs, such as SQLite's backup, are allowed.
 
-The files of a running node may be copied. `disk_sum.py` finds out whether the copy is whole.
+The files of a running node may be copied; `checksum.py` detects torn copies.
 
-With a disk key, all records are sealed (`sealed.py`) but for those about the database itself.
+With a disk key, all records except the database's own metadata are encrypted; see `encryption.py`
+and `encryption_migration.py`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ import os
 import sqlite3
 import struct
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from itertools import chain
 from pathlib import Path
@@ -38,223 +40,242 @@ from coterie.node.durations import NS
 from coterie.node.errors import DiskError, StartError
 from coterie.node.log_events import log_event
 from coterie.node.node_lock import in_forks, uninterrupted
-from coterie.node.storage import checksum as disk_sum
-from coterie.node.storage.checksum import Sum, TornError
-from coterie.node.storage.encryption import MARK, PLACE_BYTES, DiskKey, SealedError, key_of
+from coterie.node.storage import checksum
+from coterie.node.storage.checksum import Checksum, TornCopyError
+from coterie.node.storage.encryption import DiskKey, MissingKeyError, find_key
+from coterie.node.storage.encryption_migration import encrypt_legacy_database, read_and_migrate
+from coterie.node.storage.records import (
+    DELETE,
+    IN_USE_KEY,
+    INSERT,
+    MAX_ROWS_PER_STATEMENT,
+    batches,
+    file_id_of,
+    stored_key_id,
+)
 
 log = logging.getLogger("coterie")
 
 T = TypeVar("T")
 
-DELETE = "DELETE FROM records WHERE key IN"
-INSERT = "INSERT OR REPLACE INTO records VALUES"
-FILE, LOG, JOURNAL, LOCK = "state.db", "state.db-wal", "state.db-journal", "state.lock"
-SHARED = "state.db-shm"
+FILE, WAL_FILE, JOURNAL_FILE, LOCK = "state.db", "state.db-wal", "state.db-journal", "state.lock"
+SHM_FILE = "state.db-shm"
 
-PAGES = ("page_count", "freelist_count", "page_size")
+SIZE_PRAGMAS = ("page_count", "freelist_count", "page_size")
 
-HEADER = struct.Struct(">16s 44x i 4x i")
-"""The first bytes of SQLite's file: `MAGIC`, `user_version` and `application_id`."""
+SQLITE_HEADER = struct.Struct(">16s 44x i 4x i")
+"""The start of an SQLite file: `SQLITE_MAGIC`, `user_version` and `application_id`."""
 
-MAGIC = b"SQLite format 3\0"
+SQLITE_MAGIC = b"SQLite format 3\0"
 
-IN_USE = b"\0open"
-"""The key of a record that is there while a node uses the database. It is no part of the sum."""
-
-LOG_IS_MISSING = (
-    "%s is missing, and this data directory was in use: its latest changes are lost here, unless"
-    " another program has moved them into state.db"
+WAL_MISSING_MESSAGE = (
+    "%s is missing, and this data directory was in use: its latest changes are lost on this node,"
+    " unless another program has checkpointed them into state.db"
 )
 
 FORMER = "state-0.1.0.db"
-"""The file with the data as release 0.1.0 left it, to go back to that."""
+"""A copy of the database as release 0.1.0 left it, kept to allow a downgrade."""
 
-MOST_ROWS = 256
-"""The most rows in one SQL statement. More saves little time, and takes memory."""
+SCRUB_DELAY_SECONDS = 30.0
+"""How long a replaced or removed value may stay in the write-ahead log, unless another program is
+reading the database. Each truncation of the log costs an fsync.
+"""
 
-READ_TOGETHER = 1000
-"""The sealed records that are in memory at a time, beside those that were opened."""
+PAGE_CACHE_KIB = 512
+"""The size of SQLite's page cache. It is small because a node reads its database only at
+startup.
+"""
 
-CLEAN_AFTER = 30.0
-"""The most seconds for which SQLite's log keeps a value that was replaced or removed, when no
-other program reads the database. Emptying it costs a sync."""
+FORK_TIMEOUT_SECONDS = 5.0
+"""How long a fork waits for an unresponsive disk."""
 
-CACHE = 512
-"""KiB of pages that SQLite keeps. A node reads its database only when it starts."""
+BUSY_TIMEOUT_MS = 5000
+"""How long a write waits for other programs that have the database open, such as an operator's
+SQLite shell.
+"""
 
-FORK_WAIT = 5.0
-"""Limit on the seconds for which a fork waits for a disk that does not answer."""
-
-OTHERS_WAIT = 5000
-"""Limit on the milliseconds for which a write waits for other programs that have the database open:
-an operator may look into it."""
-
-ELSEWHERE = "another data_dir: the other members still have the data"
-SPACE = "space and health of the disk, then start again"
-WRITABLE = "a directory that this user may write"
-COPY = "a copy made while no node runs, or `coterie backup`"
-WHOLE = f"{COPY}, or an empty data_dir"
+REMEDY_NEW_DIRECTORY = "use a new data_dir: the other members still have the data"
+REMEDY_DISK_SPACE = "check the free space and health of the disk, then restart"
+REMEDY_PERMISSIONS = "use a directory that this user can write to"
+REMEDY_RESTORE = "restore a copy made while the node was stopped, or one from `coterie backup`"
+REMEDY_TORN_COPY = f"{REMEDY_RESTORE}, or use an empty data_dir"
 
 REMEDIES = {
-    sqlite3.SQLITE_CORRUPT: f"{ELSEWHERE}; or {COPY}",
-    sqlite3.SQLITE_NOTADB: ELSEWHERE,
-    sqlite3.SQLITE_ERROR: ELSEWHERE,  # a database with other tables
-    sqlite3.SQLITE_FULL: SPACE,
-    sqlite3.SQLITE_IOERR: SPACE,
+    sqlite3.SQLITE_CORRUPT: f"{REMEDY_NEW_DIRECTORY}; or {REMEDY_RESTORE}",
+    sqlite3.SQLITE_NOTADB: REMEDY_NEW_DIRECTORY,
+    # SQLITE_ERROR means that the database has a different schema.
+    sqlite3.SQLITE_ERROR: REMEDY_NEW_DIRECTORY,
+    sqlite3.SQLITE_FULL: REMEDY_DISK_SPACE,
+    sqlite3.SQLITE_IOERR: REMEDY_DISK_SPACE,
 }
-"""What to try when SQLite refuses, by the code of its error; `WRITABLE` for all others."""
+"""The hint for each SQLite error code. Other codes get `REMEDY_PERMISSIONS`."""
 
 
 @uninterrupted
 class Disk:
-    """The records of one node. `recovered` has those from before the start."""
+    """The database of one node. `recovered` holds the records that existed at startup."""
 
     def __init__(self, directory: str | Path, secrets: Sequence[bytes] = ()) -> None:
-        """Open or create the database; `StartError` when the directory cannot be used. This blocks
-        the event loop for a moment. The first of the `secrets` seals it, and any may have before.
+        """Open or create the database, which briefly blocks the event loop.
+
+        The first of `secrets` encrypts the records, and any of them can decrypt existing ones.
+        Raises `StartError` if the directory cannot be used.
         """
         self._keys = [*map(DiskKey, secrets)]
-        self._waiting: dict[bytes, bytes | None] = {}
+        self._pending: dict[bytes, bytes | None] = {}
         self.given = 0
-        """The number of calls of `save` so far."""
+        """The number of calls to `save` so far."""
         self._saved = 0
         self._failure: BaseException | None = None
-        self._turn = trio.Lock()
-        self._work = trio.Event()
+        self._write_lock = trio.Lock()
+        self._has_pending = trio.Event()
         self._progress = trio.Event()
-        # Not one of trio's common threads: blocking calls of the user may occupy all of them.
-        self._thread = trio.CapacityLimiter(1)
-        self._open = ExitStack()
+        # Use a private limiter, because the application's blocking calls may exhaust trio's default
+        # one.
+        self._limiter = trio.CapacityLimiter(1)
+        self._exit_stack = ExitStack()
         self._is_in_use = False
         self.used = 0
-        """The bytes that the database takes, without free pages."""
+        """The size of the database in bytes, excluding free pages."""
         self.commits = Histogram()
-        """How long transactions took."""
+        """The latencies of transactions."""
         self.committed_at: float | None = None
-        """When the last one was on the disk, by trio's clock."""
-        self.in_use = threading.Lock()
-        """Held while SQLite works: it has locks of its own, and a process that is forked meanwhile
-        would wait for them for ever."""
+        """The time of the last commit, on trio's clock."""
+        self._sqlite_lock = threading.Lock()
+        """Held during SQLite calls. SQLite has internal mutexes, and a child that is forked during
+        a call would deadlock on them.
+        """
         try:
-            with self.in_use:
+            with self._sqlite_lock:
                 self.recovered = self.load(Path(directory))
         except BaseException:
             self.close()
             raise
 
     def load(self, directory: Path) -> dict[bytes, bytes]:
-        """Open the database, and read all of it."""
+        """Open the database and return all of its records."""
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._lock = self._open.enter_context(lock(directory / LOCK))
-            key_of(header_in(directory)[1], self._keys)  # SQLite would tidy up as it is closed
-            has_log = _check_both_are_there(directory)
+            self._lock = self._exit_stack.enter_context(lock_file(directory / LOCK))
+            # Check the key before connecting. Closing a connection checkpoints the WAL, and a start
+            # with the wrong key must not modify any file.
+            find_key(_read_header(directory)[1], self._keys)
+            has_wal = _check_wal(directory)
             make_private(directory)
             path = (directory / FILE).absolute()
-            self._open.callback(_open_here.discard, path)
-            _open_here.add(path)
+            self._exit_stack.callback(_open_databases.discard, path)
+            _open_databases.add(path)
             self._database = sqlite3.connect(
                 directory / FILE, timeout=0, isolation_level=None, check_same_thread=False
             )
-            self._open.callback(self._end_use)
-            self._former = directory / FORMER
+            self._exit_stack.callback(self._unmark_and_close)
+            self._legacy_path = directory / FORMER
             variables = self._database.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
-            self._most_rows = min(MOST_ROWS, variables // 2)  # a key and a value each
+            # Each row binds two variables: its key and its value.
+            self._max_rows = min(MAX_ROWS_PER_STATEMENT, variables // 2)
             _disks.add(self)
-            records = self._read(identity(directory / FILE))
-            self._is_in_use = records.pop(IN_USE, None) is not None
-            if self._is_in_use and not has_log:
+            records = self._read(file_id_of(directory / FILE))
+            self._is_in_use = records.pop(IN_USE_KEY, None) is not None
+            if self._is_in_use and not has_wal:
                 log.warning(
-                    LOG_IS_MISSING, directory / LOG, extra=log_event("data.log_missing", "path")
+                    WAL_MISSING_MESSAGE,
+                    directory / WAL_FILE,
+                    extra=log_event("data.log_missing", "path"),
                 )
-            self._begin_use()
-            files = (directory.absolute() / name for name in (FILE, LOG))
-            self._files = {path: identity(path) for path in files}
+            self._mark_in_use()
+            files = (directory.absolute() / name for name in (FILE, WAL_FILE))
+            self._files = {path: file_id_of(path) for path in files}
         except (OSError, sqlite3.Error) as error:
-            raise refusal(directory, error) from None
+            raise _start_error(directory, error) from None
         return records
 
-    def _read(self, place: tuple[int, int]) -> dict[bytes, bytes]:
+    def _read(self, file_id: tuple[int, int]) -> dict[bytes, bytes]:
         execute = self._database.execute
         tables = {name for (name,) in execute("SELECT name FROM sqlite_master")}
         if tables and "records" not in tables:
-            raise sqlite3.DatabaseError("state.db is a database of another program")
-        key_of(number_in(self._database), self._keys)  # it may be in the log alone
+            raise sqlite3.DatabaseError("state.db belongs to another program")
+        # Check the key again, because after a crash its ID may be only in the WAL.
+        find_key(stored_key_id(self._database), self._keys)
         if not is_locked(self._lock):
             execute("PRAGMA locking_mode=EXCLUSIVE")
         execute("PRAGMA journal_mode=WAL")
         execute("PRAGMA synchronous=FULL")
-        execute("PRAGMA secure_delete=ON")  # what was erased is not to be found in free pages
-        execute("PRAGMA temp_store=MEMORY")  # nor in files that SQLite makes elsewhere
-        execute(f"PRAGMA cache_size={-CACHE}")
-        execute("PRAGMA fullfsync=ON")  # for macOS, where fsync stops at the drive's cache
+        # Keep erased data out of free pages and out of SQLite's temporary files.
+        execute("PRAGMA secure_delete=ON")
+        execute("PRAGMA temp_store=MEMORY")
+        execute(f"PRAGMA cache_size={-PAGE_CACHE_KIB}")
+        # On macOS, a plain fsync does not flush the drive's cache.
+        execute("PRAGMA fullfsync=ON")
         execute(
             "CREATE TABLE IF NOT EXISTS records (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
         )
-        self._keep_former()
-        seal_former(self._former, self._keys)
-        records, self._sum = recover(self._database, place, self._keys)
-        self._database.text_factory = bytes  # for `disk_sum.EARLIER`
-        execute(f"PRAGMA busy_timeout={OTHERS_WAIT}")
+        self._copy_legacy_database()
+        encrypt_legacy_database(self._legacy_path, self._keys)
+        records, self._startup_checksum = read_and_migrate(self._database, file_id, self._keys)
+        # `checksum.SELECT_PREVIOUS` returns binary data as text.
+        self._database.text_factory = bytes
+        execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
         return records
 
-    def _begin_use(self) -> None:
-        """Note in the database itself, and not in its log, that changes may be in the log alone."""
+    def _mark_in_use(self) -> None:
+        """Write the in-use marker to the main database file, so that a lost WAL can be detected."""
         execute = self._database.execute
-        execute(f"{INSERT} (?, ?)", (IN_USE, b""))
+        execute(f"{INSERT} (?, ?)", (IN_USE_KEY, b""))
         self._is_in_use = True
-        self._empty_log()  # if another program reads it, the log stays
+        # The checkpoint fails harmlessly if another program is reading the database.
+        self._truncate_wal()
 
-    def _end_use(self) -> None:
-        """Take that back: SQLite moves all changes into the database as it is closed."""
+    def _unmark_and_close(self) -> None:
+        """Remove the in-use marker and close the database, which checkpoints the WAL."""
         try:
             if self._is_in_use:
-                self._database.execute(f"{DELETE} (?)", (IN_USE,))
-        except sqlite3.Error:  # then the log stays, as after a crash
+                self._database.execute(f"{DELETE} (?)", (IN_USE_KEY,))
+        except sqlite3.Error:
+            # Leak the connection so that the WAL survives with the marker, as after a crash.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._database))
         else:
             self._database.close()
 
-    def _keep_former(self) -> None:
-        """Keep what a release until 0.1.0 has written as it is: it cannot read what is written from
-        now on.
+    def _copy_legacy_database(self) -> None:
+        """Copy a database written by release 0.1.0 or earlier, which cannot read the current
+        format.
         """
-        execute, kept = self._database.execute, self._former
-        some = execute("SELECT 1 FROM records LIMIT 1").fetchone()
-        summed = execute("SELECT 1 FROM records WHERE key = ?", (disk_sum.RECORD,)).fetchone()
-        if some and not summed and not kept.exists():
-            os.close(private(str(kept), os.O_RDWR | os.O_CREAT))
-            execute("VACUUM INTO ?", (str(kept),))
+        execute, path = self._database.execute, self._legacy_path
+        has_records = execute("SELECT 1 FROM records LIMIT 1").fetchone()
+        has_checksum = execute("SELECT 1 FROM records WHERE key = ?", (checksum.RECORD,)).fetchone()
+        if has_records and not has_checksum and not path.exists():
+            os.close(_private_opener(str(path), os.O_RDWR | os.O_CREAT))
+            execute("VACUUM INTO ?", (str(path),))
 
     def save(self, records: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Queue these records; they are saved soon, in one transaction."""
-        self._waiting.update(records)
+        """Queue `records` to be committed atomically. A value of None deletes its key."""
+        self._pending.update(records)
         self.given += 1
-        self._work.set()
+        self._has_pending.set()
 
-    def has_saved(self, given: int) -> bool:
-        """Whether the records of the first `given` calls of `save` are on the disk."""
-        return self._saved >= given
+    def has_saved(self, count: int) -> bool:
+        """Return whether the records from the first `count` calls to `save` are durable."""
+        return self._saved >= count
 
     async def run(self) -> None:
-        """Save queued records for ever; `DiskError` when that is not possible any more."""
-        clean = math.inf
+        """Commit queued records until cancelled. Raises `DiskError` if a commit fails."""
+        scrub_at = math.inf
         while True:
-            with trio.move_on_at(clean):
-                await self._work.wait()
-            if self._work.is_set():
-                self._work = trio.Event()
+            with trio.move_on_at(scrub_at):
+                await self._has_pending.wait()
+            if self._has_pending.is_set():
+                self._has_pending = trio.Event()
                 await self.commit()
-                clean = min(clean, trio.current_time() + CLEAN_AFTER)
-            if trio.current_time() >= clean:
+                scrub_at = min(scrub_at, trio.current_time() + SCRUB_DELAY_SECONDS)
+            if trio.current_time() >= scrub_at:
                 is_clean = await self.scrub()
-                clean = math.inf if is_clean else trio.current_time() + CLEAN_AFTER
+                scrub_at = math.inf if is_clean else trio.current_time() + SCRUB_DELAY_SECONDS
 
     async def flush(self) -> None:
-        """Return when all records queued so far are on the disk; `DiskError` when that fails.
+        """Wait until all records queued so far are durable. Raises `DiskError` if a commit fails.
 
-        It only waits: `run` does the work, so that an error stops the node, even if no task waits
-        here.
+        This method only waits. `run` does the writing, so that an error stops the node even if no
+        task is waiting here.
         """
         target = self.given
         while not self.has_saved(target):
@@ -263,70 +284,77 @@ class Disk:
             await self._progress.wait()
 
     async def commit(self) -> None:
-        """Save the queued records in one transaction. Once begun, it cannot be cancelled."""
+        """Commit the queued records in one transaction, shielded from cancellation."""
         with trio.CancelScope(shield=True):
-            async with self._turn:
+            async with self._write_lock:
                 await self._save_waiting()
 
     async def scrub(self) -> bool:
-        """Whether no old value is in the log of the database any more. It waits for no program that
-        reads the database: such a program may need the log for hours.
+        """Try to truncate the WAL, which removes old values from it, and return whether that
+        worked.
+
+        This does not wait for other programs that are reading the database, since they may need the
+        WAL for hours.
         """
-        return await self._alone(self._scrub)
+        return await self._run_exclusively(self._scrub)
 
     async def rewrite(self) -> str:
-        """Write the database anew, without the file of an earlier release, and return why that
-        fails, or "". SQLite overwrites what is removed, but not the copies that were left behind
-        when records moved within a page or to another one.
-        """
-        return await self._alone(self._rewrite)
+        """Vacuum the database and delete the legacy copy. Return an error message, or "" on
+        success.
 
-    async def _alone(self, work: Callable[[], T]) -> T:
-        """Run this in the thread of the disk, between two transactions."""
+        SQLite overwrites deleted records, but not the stale copies that it leaves behind when it
+        moves records within or between pages.
+        """
+        return await self._run_exclusively(self._rewrite)
+
+    async def _run_exclusively(self, work: Callable[[], T]) -> T:
+        """Run `work` in the disk's worker thread, between two transactions."""
         with trio.CancelScope(shield=True):
-            async with self._turn:
+            async with self._write_lock:
                 try:
-                    result = await trio.to_thread.run_sync(work, limiter=self._thread)
-                except RuntimeError:  # no thread can start, as in `write`
+                    result = await trio.to_thread.run_sync(work, limiter=self._limiter)
+                except RuntimeError:
+                    # No thread can be started; see `write`.
                     result = work()
         return result
 
     def _scrub(self) -> bool:
-        with self.in_use:
-            return self._empty_log()
+        with self._sqlite_lock:
+            return self._truncate_wal()
 
-    def _empty_log(self) -> bool:
+    def _truncate_wal(self) -> bool:
         execute = self._database.execute
         execute("PRAGMA busy_timeout=0")
         try:
             is_busy, _, _ = execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-        except sqlite3.OperationalError:  # the disk is full or fails, as the next write will say
+        except sqlite3.OperationalError:
+            # The disk is full or failing. The next write will report the error.
             return False
         finally:
-            execute(f"PRAGMA busy_timeout={OTHERS_WAIT}")
+            execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
         return not is_busy
 
     def _rewrite(self) -> str:
         try:
-            with self.in_use:
+            with self._sqlite_lock:
                 self._database.execute("VACUUM")
-            self._former.unlink(missing_ok=True)
+            self._legacy_path.unlink(missing_ok=True)
         except (OSError, sqlite3.Error) as error:
             return str(error)
         return ""
 
     async def _save_waiting(self) -> None:
-        waiting, given = self._waiting, self.given
+        pending, given = self._pending, self.given
         try:
-            self._waiting = {}
-            if waiting:
-                began = trio.current_time()
-                await self.write(waiting)
+            self._pending = {}
+            if pending:
+                started_at = trio.current_time()
+                await self.write(pending)
                 self.committed_at = trio.current_time()
-                self.commits.add(round((self.committed_at - began) * NS))
+                self.commits.add(round((self.committed_at - started_at) * NS))
             self._saved = given
         except BaseException as error:
-            self._waiting = waiting | self._waiting
+            self._pending = pending | self._pending
             if isinstance(error, DiskError) and self._failure is None:
                 log.critical(
                     "the state cannot be saved (%s); try: %s",
@@ -341,122 +369,138 @@ class Disk:
             self._progress = trio.Event()
 
     async def write(self, records: dict[bytes, bytes | None]) -> None:
-        """Save records in one transaction, in a thread, because it waits for the disk."""
+        """Commit `records` in one transaction, in a worker thread because fsync blocks."""
         try:
-            await trio.to_thread.run_sync(self._commit, records, limiter=self._thread)
-        except RuntimeError:  # no thread can start: there are too many, or the program ends
+            await trio.to_thread.run_sync(self._commit, records, limiter=self._limiter)
+        except RuntimeError:
+            # No thread can be started: there are too many, or the interpreter is shutting down.
             self._commit(records)
 
     def _commit(self, records: dict[bytes, bytes | None]) -> None:
-        sealed = bool(self._keys)
-        if sealed:
+        encrypted = bool(self._keys)
+        if encrypted:
             records = self._keys[0].seal(records)
-        gone = [key for key, value in records.items() if value is None]
-        kept = {key: value for key, value in records.items() if value is not None}
+        deletes = [key for key, value in records.items() if value is None]
+        upserts = {key: value for key, value in records.items() if value is not None}
         execute = self._database.execute
         try:
-            with self.in_use, self._database:  # commits, or rolls back after an error
+            # The connection's context manager commits, or rolls back on an error.
+            with self._sqlite_lock, self._database:
                 execute("BEGIN IMMEDIATE")
-                before = self._latest_sum()
-                total = before.total + disk_sum.add_up(kept, sealed=sealed)
-                for keys in portions([*records], self._most_rows):
-                    earlier = execute(f"{disk_sum.EARLIER} ({', '.join('?' * len(keys))})", keys)
-                    total -= disk_sum.read(earlier.fetchone()[0], sealed=sealed)
-                fresh = Sum(total, records.get(disk_sum.BOOT) or before.boot, self._sum.place)
-                kept[disk_sum.RECORD] = fresh.encoded()
-                for keys in portions(gone, self._most_rows):
+                before = self._stored_checksum()
+                total = before.total + checksum.sum_records(upserts, encrypted=encrypted)
+                for keys in batches([*records], self._max_rows):
+                    previous = execute(
+                        f"{checksum.SELECT_PREVIOUS} ({', '.join('?' * len(keys))})", keys
+                    )
+                    total -= checksum.sum_previous(previous.fetchone()[0], encrypted=encrypted)
+                updated = Checksum(
+                    total,
+                    records.get(checksum.EPOCH_KEY) or before.epoch,
+                    self._startup_checksum.file_id,
+                )
+                upserts[checksum.RECORD] = updated.encode()
+                for keys in batches(deletes, self._max_rows):
                     execute(f"{DELETE} ({', '.join('?' * len(keys))})", keys)
-                for some in portions([*kept.items()], self._most_rows):
-                    execute(f"{INSERT} {', '.join(['(?, ?)'] * len(some))}", list(chain(*some)))
+                for batch in batches([*upserts.items()], self._max_rows):
+                    execute(f"{INSERT} {', '.join(['(?, ?)'] * len(batch))}", list(chain(*batch)))
             self._check_files()
-            pages, free, size = (execute(f"PRAGMA {name}").fetchone()[0] for name in PAGES)
+            pages, free, size = (execute(f"PRAGMA {name}").fetchone()[0] for name in SIZE_PRAGMAS)
             self.used = (pages - free) * size
         except (OSError, sqlite3.Error) as error:
             what = "the state cannot be saved"
-            raise DiskError(what, why=str(error), remedy=remedy(error)) from None
+            raise DiskError(what, why=str(error), remedy=_remedy_for(error)) from None
 
-    def _latest_sum(self) -> Sum:
-        """The sum over the records that are there. It is read again each time: after an exception,
-        this process may not know whether its last transaction has happened.
+    def _stored_checksum(self) -> Checksum:
+        """Return the checksum of the stored records.
+
+        It is reread every time, because after an exception this process may not know whether its
+        last transaction was committed.
         """
         select = "SELECT key, value FROM records WHERE key IN (?, ?)"
-        found = dict(self._database.execute(select, (disk_sum.RECORD, disk_sum.BOOT)))
-        if disk_sum.RECORD in found:
-            saved = Sum.decoded(found[disk_sum.RECORD])
-            if saved.boot == found.get(disk_sum.BOOT, b""):  # else a release without sums was here
+        found = dict(self._database.execute(select, (checksum.RECORD, checksum.EPOCH_KEY)))
+        if checksum.RECORD in found:
+            saved = Checksum.decode(found[checksum.RECORD])
+            # The epochs differ if a release without checksums has used the database since.
+            if saved.epoch == found.get(checksum.EPOCH_KEY, b""):
                 return saved
-        return self._sum
+        return self._startup_checksum
 
     def _check_files(self) -> None:
-        """`DiskError` when the next start would not find what was just written: SQLite goes on
-        writing to files that were deleted or moved away.
+        """Raise `DiskError` if the database files were deleted or replaced.
+
+        SQLite keeps writing to unlinked files, and the next start would not find that data.
         """
-        for path, opened in self._files.items():
+        for path, file_id_at_open in self._files.items():
             try:
-                there = identity(path) == opened
+                is_intact = file_id_of(path) == file_id_at_open
             except (FileNotFoundError, NotADirectoryError):
-                there = False
+                is_intact = False
             except OSError:
-                continue  # a process that gave up its rights may write there, and not look
-            if not there:
+                # A process that dropped its privileges can write to open files but not stat them.
+                continue
+            if not is_intact:
                 raise DiskError(
                     "the state cannot be saved",
-                    why=f"{path} was deleted or replaced while the node ran",
-                    remedy="a data_dir that nothing cleans up, then start again",
+                    why=f"{path} was deleted or replaced while the node was running",
+                    remedy="use a data_dir that no cleanup job removes, then restart",
                 )
 
     def close(self) -> None:
-        """Close the database, which releases the directory."""
-        with self.in_use:
-            self._open.close()
+        """Close the database and unlock the directory."""
+        with self._sqlite_lock:
+            self._exit_stack.close()
 
-    def forsake(self) -> None:
-        """Let go of the files in a forked child; they belong to its parent.
+    def detach_after_fork(self) -> None:
+        """Give up the files in a forked child, because they belong to the parent.
 
-        The child must not hold the lock when the parent has ended. And it must never close the
-        database, not even when it ends itself: SQLite would delete the log that the parent writes.
+        The child must not keep the lock after the parent exits. It must also never close the
+        database, even on exit, because SQLite would delete the WAL that the parent is writing. The
+        connection is therefore leaked on purpose.
         """
         self._lock.close()
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._database))
-        self._open, self.in_use = ExitStack(), threading.Lock()
+        self._exit_stack, self._sqlite_lock = ExitStack(), threading.Lock()
 
 
-_open_here: set[Path] = set()
-"""The databases that nodes of this process have open. With any other `close` of such a file, the
-system would drop the locks that SQLite has there."""
+_open_databases: set[Path] = set()
+"""The databases that this process has open. They must not be opened directly: closing any other
+descriptor of such a file would drop SQLite's POSIX locks.
+"""
 
-_disks = in_forks(Disk.forsake)
-_waited_for: list[threading.Lock] = []
+_disks = in_forks(Disk.detach_after_fork)
+_held_during_fork: list[threading.Lock] = []
 
 
 def _before_fork() -> None:
-    locks = [disk.in_use for disk in _disks]
-    _waited_for[:] = [lock for lock in locks if lock.acquire(timeout=FORK_WAIT)]
+    locks = [disk._sqlite_lock for disk in _disks]
+    _held_during_fork[:] = [lock for lock in locks if lock.acquire(timeout=FORK_TIMEOUT_SECONDS)]
 
 
 def _after_fork() -> None:
-    for each in _waited_for:
+    for each in _held_during_fork:
         each.release()
 
 
 os.register_at_fork(before=_before_fork, after_in_parent=_after_fork)
 
 
-def lock(path: Path) -> IO[bytes]:
-    """The lock file, locked until it is closed; `BlockingIOError` when another process has it."""
-    file = open(path, "ab", opener=private)  # noqa: SIM115  # it stays open
+def lock_file(path: Path) -> IO[bytes]:
+    """Open and lock `path` until the file is closed. Raises `BlockingIOError` if it is locked."""
+    file = open(path, "ab", opener=_private_opener)  # noqa: SIM115
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         file.close()
         raise
-    except OSError:  # the file system has no such locks, and SQLite's own has to do
+    except OSError:
+        # The file system does not support flock. Rely on SQLite's own lock.
         pass
     return file
 
 
 def is_locked(file: IO[bytes]) -> bool:
-    """Whether `lock` has locked this file; False where the file system has no such locks."""
+    """Return whether `lock_file` really locked `file`. It cannot on file systems without flock."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
@@ -464,242 +508,129 @@ def is_locked(file: IO[bytes]) -> bool:
     return True
 
 
-def portions(rows: Sequence[T], most: int) -> Iterator[Sequence[T]]:
-    """Split rows for SQL statements. Python's module waits for the interpreter's lock after each
-    statement, up to 5 ms when another thread computes, so a statement for each row would take
-    minutes. Lengths are powers of two, because the module keeps a statement of each length.
-    """
-    start = 0
-    while rest := len(rows) - start:
-        size = 1 << min(rest, most).bit_length() - 1
-        yield rows[start : start + size]
-        start += size
-
-
-def recover(
-    database: sqlite3.Connection, place: tuple[int, int], keys: Sequence[DiskKey]
-) -> tuple[dict[bytes, bytes], Sum]:
-    """All records, and their sum. From now on they are sealed with the first key, if there is one.
-    `TornError` when the file, which is at `place`, was copied at a bad moment.
-    """
-    key = key_of(number_in(database), keys)
-    records, found, was_copied = read_all(database, place, key)
-    if was_copied:  # old pages may also be where no record is, and be written over later
-        (state,) = database.execute("PRAGMA quick_check(1)").fetchone()
-        if state != "ok":
-            raise TornError(f"it was copied while a node wrote: {state}")
-    if keys and not is_sealed(database, keys[0]):
-        found = seal_anew(database, place, keys[0], records)
-    return records, found
-
-
-def read_all(
-    database: sqlite3.Connection, place: tuple[int, int], key: DiskKey | None = None
-) -> tuple[dict[bytes, bytes], Sum, bool]:
-    """All records, their sum, and whether the file, which is at `place`, was copied since it was
-    written. `TornError` when they are not of one moment. The key is that which sealed them.
-    """
-    if key is None:
-        records = dict(database.execute("SELECT key, value FROM records ORDER BY key"))
-        if {*map(type, records), *map(type, records.values())} - {bytes}:
-            raise sqlite3.DatabaseError("a record that is not made of bytes")
-        saved, in_use = records.pop(disk_sum.RECORD, None), records.pop(IN_USE, None)
-        found = Sum(disk_sum.add_up(records), records.get(disk_sum.BOOT, b""), place)
-    else:
-        about = "SELECT key, value FROM records WHERE key IN (?, ?)"
-        known = dict(database.execute(about, (disk_sum.RECORD, IN_USE)))
-        saved, in_use = known.get(disk_sum.RECORD), known.get(IN_USE)
-        records, total = open_all(database, key)
-        found = Sum(total, b"", place)
-    if in_use is not None:
-        records[IN_USE] = in_use
-    return records, found, found.check(saved)
-
-
-def open_all(database: sqlite3.Connection, key: DiskKey) -> tuple[dict[bytes, bytes], int]:
-    """All sealed records, in any order, and their sum."""
-    select = "SELECT value FROM records WHERE length(key) = ?"
-    rows = database.execute(select, (PLACE_BYTES,))
-    records, total = dict[bytes, bytes](), 0
-    try:
-        while some := [value for (value,) in rows.fetchmany(READ_TOGETHER)]:
-            total += disk_sum.add_up_sealed(some)
-            records.update(key.open(some))
-    except (TypeError, struct.error):
-        raise sqlite3.DatabaseError("a record that is not sealed") from None
-    return records, total
-
-
-def seal_anew(
-    database: sqlite3.Connection,
-    place: tuple[int, int],
-    key: DiskKey,
-    records: Mapping[bytes, bytes],
-) -> Sum:
-    """Seal these records, which are all that there are, and leave no trace of how they were before.
-    Returns their sum.
-    """
-    execute = database.execute
-    rows = key.seal({name: value for name, value in records.items() if name != IN_USE})
-    found = Sum(disk_sum.add_up_sealed([value for value in rows.values() if value]), b"", place)
-    about: list[tuple[object, object]] = [(MARK, "with a disk key")]
-    about += [(disk_sum.RECORD, found.encoded())]
-    about += [(IN_USE, b"")] if IN_USE in records else []
-    execute("PRAGMA secure_delete=ON")
-    execute("PRAGMA temp_store=MEMORY")
-    with database:
-        execute("BEGIN IMMEDIATE")
-        execute("DELETE FROM records")
-        for some in portions([*sorted(rows.items()), *about], MOST_ROWS):
-            execute(f"{INSERT} {', '.join(['(?, ?)'] * len(some))}", list(chain(*some)))
-        execute(f"PRAGMA application_id={key.number}")
-        execute("PRAGMA user_version=1")  # until no trace is left, also after a crash
-    execute("VACUUM")
-    is_busy, _, _ = execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-    if not is_busy:
-        execute("PRAGMA user_version=0")
-    return found
-
-
-def seal_former(path: Path, keys: Sequence[DiskKey]) -> None:
-    """Seal the file of an earlier release too, if it is there."""
-    if keys and path.exists():
-        with closing(sqlite3.connect(path, isolation_level=None)) as database:
-            if not is_sealed(database, keys[0]):
-                recover(database, identity(path), keys)
-
-
-def is_sealed(database: sqlite3.Connection, key: DiskKey) -> bool:
-    """Whether everything in the database is sealed with this key, also in free pages."""
-    (has_traces,) = database.execute("PRAGMA user_version").fetchone()
-    return number_in(database) == key.number and not has_traces
-
-
 def unsealed(directories: Iterable[Path], secrets: Sequence[bytes]) -> list[Path]:
-    """Those of these directories that the first secret does not seal yet. `StartError` when one is
-    sealed with a key that is missing, also when there is no secret.
+    """Return the `directories` whose database is not yet fully encrypted with the first secret.
+
+    Raises `StartError` if any database needs a key that is not in `secrets`, even if `secrets` is
+    empty.
     """
     keys, found = [*map(DiskKey, secrets)], []
     for directory in directories:
-        has_traces, number = header_in(directory)
+        has_remnants, key_id = _read_header(directory)
         try:
-            key_of(number, keys)
-        except SealedError as error:
-            raise refusal(directory, error) from None
-        if keys and (number != keys[0].number or has_traces) and (directory / FILE).exists():
+            find_key(key_id, keys)
+        except MissingKeyError as error:
+            raise _start_error(directory, error) from None
+        if keys and (key_id != keys[0].id or has_remnants) and (directory / FILE).exists():
             found.append(directory)
     return found
 
 
-def header_in(directory: Path) -> tuple[int, int]:
-    """Whether the database there has traces of how its records were before, and the number of the
-    key that sealed it. Zeros where that is not known.
+def _read_header(directory: Path) -> tuple[int, int]:
+    """Read the migration flag and the key ID from the database header, without using SQLite.
+
+    Returns zeros if they are unknown. See `encryption_migration.py` for their meaning.
     """
     try:
         path = (directory / FILE).absolute()
-        if path in _open_here:
+        if path in _open_databases:
             return 0, 0
         with open(path, "rb") as file:
-            magic, has_traces, number = HEADER.unpack(file.read(HEADER.size))
-            return (has_traces, number) if magic == MAGIC else (0, 0)
+            magic, has_remnants, key_id = SQLITE_HEADER.unpack(file.read(SQLITE_HEADER.size))
+            return (has_remnants, key_id) if magic == SQLITE_MAGIC else (0, 0)
     except (OSError, struct.error):
         return 0, 0
 
 
-def number_in(database: sqlite3.Connection) -> int:
-    """The number of the key that sealed the records; 0 where none did."""
-    (number,) = database.execute("PRAGMA application_id").fetchone()
-    return int(number)
-
-
-def _check_both_are_there(directory: Path) -> bool:
-    """Whether SQLite's log is there. `TornError` when only that is: SQLite would delete it."""
-    database, written = directory / FILE, directory / LOG
-    has_log = written.exists()
-    if has_log and written.stat().st_size and not (database.exists() and database.stat().st_size):
-        raise TornError(f"{LOG} is there, and {FILE} is not")
-    return has_log
+def _check_wal(directory: Path) -> bool:
+    """Return whether the WAL exists. Raises `TornCopyError` for a WAL without a database, which
+    SQLite would delete.
+    """
+    database, wal = directory / FILE, directory / WAL_FILE
+    has_wal = wal.exists()
+    if has_wal and wal.stat().st_size and not (database.exists() and database.stat().st_size):
+        raise TornCopyError(f"{WAL_FILE} exists, but {FILE} is missing")
+    return has_wal
 
 
 def read_records(directory: Path, secrets: Sequence[bytes] = ()) -> dict[bytes, bytes] | None:
-    """The records in this directory, which are sealed from now on as by a `Disk`; None when another
-    process has them open.
+    """Return the records in `directory`, or None if another process has it open.
+
+    Like opening a `Disk`, this encrypts the records with the first of `secrets`.
     """
     keys, path = [*map(DiskKey, secrets)], directory / FILE
     try:
         with (
-            lock(directory / LOCK),
+            lock_file(directory / LOCK),
             closing(sqlite3.connect(path, isolation_level=None)) as database,
         ):
-            key_of(number_in(database), keys)
-            seal_former(directory / FORMER, keys)
-            records, _ = recover(database, identity(path), keys)
-            if records.pop(IN_USE, None) is not None:
-                # SQLite moves all changes into the database as it is closed.
-                database.execute(f"{DELETE} (?)", (IN_USE,))
+            find_key(stored_key_id(database), keys)
+            encrypt_legacy_database(directory / FORMER, keys)
+            records, _ = read_and_migrate(database, file_id_of(path), keys)
+            if records.pop(IN_USE_KEY, None) is not None:
+                # Closing the connection checkpoints the WAL, so the marker no longer applies.
+                database.execute(f"{DELETE} (?)", (IN_USE_KEY,))
             return records
     except BlockingIOError:
         return None
 
 
 def is_used(directory: Path) -> bool:
-    """Whether another process has the state in this directory open."""
+    """Return whether another process has the database in `directory` open."""
     try:
-        lock(directory / LOCK).close()
+        lock_file(directory / LOCK).close()
     except BlockingIOError:
         return True
-    except OSError:  # there is no such directory yet, or `Disk` says what is wrong with it
+    except OSError:
+        # The directory does not exist yet, or has a problem that `Disk` will report.
         pass
     return False
 
 
-def private(path: str, flags: int) -> int:
-    """Open a file, and create it for this user alone."""
+def _private_opener(path: str, flags: int) -> int:
+    """Open `path`. A new file is accessible only to the current user."""
     return os.open(path, flags, 0o600)
 
 
 def make_private(directory: Path) -> None:
-    """Let no other user read the database, which has the member's signing key. SQLite would create
-    the file for all to read, and gives its log the same mode.
+    """Restrict the database files, which hold the member's signing key, to the current user.
+
+    SQLite would create the database world-readable, and it gives the WAL the same mode.
     """
-    os.close(private(str(directory / FILE), os.O_RDWR | os.O_CREAT))
-    for name in (FILE, LOG, JOURNAL, SHARED, LOCK, FORMER):
-        with suppress(FileNotFoundError, PermissionError):  # files of another user stay as they are
+    os.close(_private_opener(str(directory / FILE), os.O_RDWR | os.O_CREAT))
+    for name in (FILE, WAL_FILE, JOURNAL_FILE, SHM_FILE, LOCK, FORMER):
+        # Files that belong to another user cannot be changed.
+        with suppress(FileNotFoundError, PermissionError):
             path = directory / name
             path.chmod(path.stat().st_mode & 0o700)
 
 
-def identity(path: Path) -> tuple[int, int]:
-    """Device and inode: other numbers mean another file."""
-    found = path.stat()
-    return found.st_dev, found.st_ino
+def _result_code(error: Exception) -> int:
+    """Return the primary SQLite result code of `error`.
 
-
-def code_of(error: Exception) -> int:
-    """The code of an error of SQLite, without its details. Those that have none come from Python's
-    module, and are about the contents.
+    Errors without a code are raised by Python code about the contents, so they count as corruption.
     """
     return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
 
 
-def refusal(directory: Path, error: OSError | sqlite3.Error) -> StartError:
-    """Why a data directory cannot be used, and what to try."""
-    why, what_helps = str(error), remedy(error)
-    if isinstance(error, BlockingIOError) or code_of(error) == sqlite3.SQLITE_BUSY:
-        why, what_helps = "another process uses it", "another --data-dir"
+def _start_error(directory: Path, error: OSError | sqlite3.Error) -> StartError:
+    """Return a `StartError` that explains why `directory` cannot be used."""
+    why, hint = str(error), _remedy_for(error)
+    if isinstance(error, BlockingIOError) or _result_code(error) == sqlite3.SQLITE_BUSY:
+        why, hint = "another process is using it", "use a different --data-dir"
     elif isinstance(error, FileExistsError | NotADirectoryError):
-        why, what_helps = "there is a file in its place", "another --data-dir"
+        why, hint = "it is not a directory", "use a different --data-dir"
     what = f"the data directory {str(directory)!r} cannot be used"
-    return StartError(what, why=why, remedy=what_helps)
+    return StartError(what, why=why, remedy=hint)
 
 
-def remedy(error: OSError | sqlite3.Error) -> str:
-    """What to try after this error."""
-    if isinstance(error, SealedError):
+def _remedy_for(error: OSError | sqlite3.Error) -> str:
+    """Return the `try:` hint for `error`."""
+    if isinstance(error, MissingKeyError):
         return error.remedy
     if isinstance(error, OSError):
         full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO)
-        return SPACE if full else WRITABLE
-    if isinstance(error, TornError):
-        return WHOLE
-    return REMEDIES.get(code_of(error), WRITABLE)
+        return REMEDY_DISK_SPACE if full else REMEDY_PERMISSIONS
+    if isinstance(error, TornCopyError):
+        return REMEDY_TORN_COPY
+    return REMEDIES.get(_result_code(error), REMEDY_PERMISSIONS)

@@ -1,9 +1,10 @@
-"""Erasing data everywhere, as laws on personal data want it.
+"""Erases data from every member, as privacy laws require.
 
-A removal alone takes values out of memory. Their keys stay in the logs until all members have seen
-it, and on a disk the bytes stay within pages and in SQLite's own log. So the member that erases
-asks all others to answer when nothing is left there either. While another program reads the
-database, its log cannot be emptied, and the answer has to wait.
+A plain removal only drops the values from memory. Their keys stay in the delta logs until every
+member has seen the removal, and on disk the bytes survive in database pages and in SQLite's
+write-ahead log. The erasing member therefore sends a query, which each member answers once those
+traces are gone too. The write-ahead log cannot be truncated while another program is reading the
+database, which delays the answer.
 """
 
 from __future__ import annotations
@@ -22,37 +23,40 @@ from coterie.node.storage.disk import Disk
 log = logging.getLogger("coterie")
 
 ERASED = "coterie.erased"
-"""The topic of the query by which a member asks the others whether nothing is left."""
+"""The topic of the query that asks members to confirm an erasure."""
 
-LOOK_AGAIN = 0.1
-"""Seconds between two looks whether the log was cut, and between two attempts to empty SQLite's."""
+POLL_INTERVAL_SECONDS = 0.1
+"""The interval for polling the delta log, and for retrying to truncate SQLite's write-ahead log."""
 
-KEPT = "what was erased is still in the data directory: %s"
-READ = "another program reads state.db"
+NOT_ERASED_MESSAGE = "erased data is still in the data directory: %s"
+READER_BUSY_REASON = "another program is reading state.db"
 
 
 @dataclass(frozen=True, slots=True)
 class Erasure:
-    """What is known of an erasure when its time is up."""
+    """The status of an erasure when it completed or timed out."""
 
     complete: bool
-    """Whether nothing is left at any member."""
+    """Whether every member has confirmed that the data is gone."""
     waiting: tuple[str, ...]
-    """The members that have not confirmed it, by name: the failed ones too."""
+    """The names of the members that have not confirmed the erasure, including failed members."""
 
 
 async def is_gone(
     store: Store, disk: Disk | None, save: Callable[[], None], seen: Any, purge: Callable[[], None]
 ) -> bool:
-    """Return True when nothing is left here of what was removed up to a `mark`, and False when the
-    disk does not allow that. `save` gives the disk what it lacks, and `purge` removes the
-    tombstones of the erased counters.
+    """Wait until this member has no trace of the data that was removed up to the `mark` in `seen`.
+
+    Returns False if the database cannot be rewritten. `save` queues unsaved changes for the disk,
+    and `purge` removes the tombstones of erased counters.
     """
     replica, last = seen
     removed = CausalContext([(str(replica), 1, int(last))] if last else [])
-    while not store.stable.covers(removed):  # noqa: ASYNC110  # it has no event
-        await trio.sleep(LOOK_AGAIN)
-    # By now, all removals are here. But the log has the keys of those that another member lacks.
+    # The store has no event to wait on.
+    while not store.stable.covers(removed):  # noqa: ASYNC110
+        await trio.sleep(POLL_INTERVAL_SECONDS)
+    # All removals have arrived, but the delta log keeps their keys until every member has seen
+    # them.
     await _until_log_is_truncated(store)
     purge()
     await _until_log_is_truncated(store)
@@ -60,24 +64,27 @@ async def is_gone(
     save()
     if disk is not None:
         await disk.flush()
-        return await _leave_nothing(disk)
+        return await _wipe_files(disk)
     return True
 
 
 async def _until_log_is_truncated(store: Store) -> None:
-    """Return when all members have seen the updates that are in the log now."""
+    """Wait until every member has seen the updates that are currently in the delta log."""
     logged = CausalContext((name, 1, max(log)) for name, log in store.log.items() if log)
     while store.unlogged or not store.stable.covers(logged):  # noqa: ASYNC110
-        await trio.sleep(LOOK_AGAIN)
+        await trio.sleep(POLL_INTERVAL_SECONDS)
 
 
-async def _leave_nothing(disk: Disk) -> bool:
-    """Return True when the files have nothing of what was removed before."""
+async def _wipe_files(disk: Disk) -> bool:
+    """Wipe removed records from the database files, and return whether that succeeded."""
     if failure := await disk.rewrite():
-        log.warning(KEPT, failure, extra=log_event("data.not_erased", "reason"))
+        log.warning(NOT_ERASED_MESSAGE, failure, extra=log_event("data.not_erased", "reason"))
         return False
     if not await disk.scrub():
-        log.warning(KEPT, READ, extra=log_event("data.not_erased", "reason"))
-        while not await disk.scrub():  # noqa: ASYNC110  # a program that ends is no event here
-            await trio.sleep(LOOK_AGAIN)
+        log.warning(
+            NOT_ERASED_MESSAGE, READER_BUSY_REASON, extra=log_event("data.not_erased", "reason")
+        )
+        # There is no notification when the reader exits, so poll.
+        while not await disk.scrub():  # noqa: ASYNC110
+            await trio.sleep(POLL_INTERVAL_SECONDS)
     return True

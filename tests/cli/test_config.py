@@ -1,20 +1,24 @@
-"""`coterie config`: the settings that an agent would have, without starting one."""
+"""Tests for `coterie config`, which inspects an agent's settings without starting the agent."""
 
 import json
 import os
+from dataclasses import fields
 from pathlib import Path
 
 import pytest
 
 from coterie.cli.command import main
+from coterie.node import Config
+from coterie.node.config_loading import ENVIRONMENT
 from coterie.node.key_derivation import new_secret
+from coterie.node.settings import OPTIONS, Syntax
 from coterie.node.storage.disk import Disk
 from tests.agent.certificates import authority, signed
 
 
 @pytest.fixture(autouse=True)
 def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A file with settings, beside which the command runs."""
+    """A settings file in the working directory."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "secret").write_text(new_secret())
     (tmp_path / "secret").chmod(0o600)
@@ -23,49 +27,107 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
-def test_each_setting_is_shown_with_its_source(
+def test_show_prints_each_setting_with_its_source(
     settings: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COTERIE_PROFILE", "local")
     monkeypatch.setenv("COTERIE_CLUSTER", "shop")
-    given = ["--config", str(settings), "--cluster", "shop-2", "--tag", "role=db"]
-    assert main(["config", "show", "-o", "json", *given]) == 0
+    flags = ["--config", str(settings), "--cluster", "shop-2", "--tag", "role=db"]
+    assert main(["config", "show", "-o", "json", *flags]) == 0
     shown = json.loads(capsys.readouterr().out)
     assert shown["bind"] == {"value": "127.0.0.1:0", "from": str(settings)}
     assert shown["profile"] == {"value": "local", "from": "environment"}
     assert shown["cluster"] == {"value": "shop-2", "from": "options"}
     assert shown["tags"] == {"value": {"role": "db"}, "from": "options"}
     assert shown["http"] == {"value": "127.0.0.1:7848", "from": "default"}
-    assert main(["config", "show", *given]) == 0
+    assert main(["config", "show", *flags]) == 0
     assert settings.with_name("secret").read_text() not in capsys.readouterr().out
 
 
-def test_good_settings_pass(settings: Path, capsys: pytest.CaptureFixture[str]) -> None:
+SAMPLE_VALUES = {
+    **dict.fromkeys(("name", "cluster", "application", "data_dir", "audit"), "sample"),
+    **dict.fromkeys(("http_cert", "http_key", "http_client_ca", "http_tokens"), "sample"),
+    **dict.fromkeys(
+        ("bind", "advertise", "join", "http", "health", "dns", "consul"), "127.0.0.1:9"
+    ),
+    **dict.fromkeys(("tags", "on_query", "on_event"), "load=uptime"),
+    **dict.fromkeys(("secret", "disk_key"), "secret"),
+    **dict.fromkeys(("traces", "fault_injection"), "true"),
+    "log_format": "json",
+    "profile": "wan",
+}
+"""A valid value other than the default, for each setting that is not a number."""
+
+
+def assert_setting_changes(
+    name: str, flags: list[str], source: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Assert that `config show` reports a non-default value of `name` that comes from `source`."""
+    if name in ("http_key", "http_client_ca"):
+        flags = [*flags, "--http-cert", "sample"]
+    assert main(["config", "show", "-o", "json", *flags]) == 0
+    shown = json.loads(capsys.readouterr().out)[name]
+    assert shown["from"] == source
+    assert shown["value"] not in (getattr(Config(), name), [])
+
+
+@pytest.mark.parametrize("name", [name for name, option in OPTIONS.items() if option.has_flag])
+def test_every_flag_changes_its_setting(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    option = OPTIONS[name]
+    assert option.summary, "the flag needs a help text"
+    flag = option.flag or f"--{name.replace('_', '-')}"
+    if option.syntax is Syntax.SECRET:
+        flag += "-file"
+    arguments = [] if option.syntax is Syntax.SWITCH else [SAMPLE_VALUES.get(name, "7")]
+    assert_setting_changes(name, [flag, *arguments], "options", capsys)
+
+
+@pytest.mark.parametrize("variable", ENVIRONMENT)
+def test_every_variable_changes_its_setting(
+    variable: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    name = variable.removeprefix("COTERIE_").removesuffix("_FILE").lower()
+    monkeypatch.setenv(variable, SAMPLE_VALUES.get(name, "7"))
+    assert_setting_changes(name, [], "environment", capsys)
+
+
+def test_only_known_settings_opt_out_of_flags_and_variables() -> None:
+    names = {field.name for field in fields(Config)}
+    assert OPTIONS.keys() == names
+    file_only = {"services", "checks", "horizon_events"}
+    no_flag = {"horizon", "max_key", "max_value", "memory_limit", "disk_limit"}
+    no_variable = {"tags", "on_query", "on_event", "fault_injection"}
+    assert {name for name in names if not OPTIONS[name].has_flag} == file_only | no_flag
+    assert names - {*ENVIRONMENT.values()} == file_only | no_variable
+
+
+def test_check_accepts_valid_settings(settings: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["config", "check", "--config", str(settings)]) == 0
-    assert capsys.readouterr().out == "the settings are good\n"
+    assert capsys.readouterr().out == "the settings are valid\n"
 
 
-def test_what_an_agent_would_warn_of_is_1(
+def test_check_exits_with_1_on_warnings(
     settings: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("PORT", "PORT_7847_UDP", "SERVICE_HOST", "SERVICE_PORT_HTTP", "JOIN_SERVICE_HOST"):
-        monkeypatch.setenv(f"COTERIE_{name}", "10.0.0.1")  # as Kubernetes does
+        # Kubernetes sets these variables for a service named coterie.
+        monkeypatch.setenv(f"COTERIE_{name}", "10.0.0.1")
     check = ["config", "check", "--config", str(settings)]
     assert main(check) == 0
     assert capsys.readouterr().err == ""
-    for wrong, meant in (
+    for typo, hint in (
         ("DATADIR", "did you mean COTERIE_DATA_DIR?"),
         ("JION", "did you mean COTERIE_JOIN?"),
         ("BNID", "did you mean COTERIE_BIND?"),
-        ("TAG", "'tags' has no variable"),
-        ("TAGS", "'tags' has no variable"),
+        ("TAG", "'tags' has no environment variable"),
+        ("TAGS", "'tags' has no environment variable"),
     ):
         with monkeypatch.context() as patch:
-            patch.setenv(f"COTERIE_{wrong}", "x")
+            patch.setenv(f"COTERIE_{typo}", "x")
             assert main(check) == 1
         (line,) = capsys.readouterr().err.splitlines()
-        assert line.startswith(f"coterie: COTERIE_{wrong} is no setting")
-        assert meant in line
+        assert line.startswith(f"coterie: COTERIE_{typo} is not a setting")
+        assert hint in line
     settings.with_name("secret").chmod(0o644)
     assert main(check) == 1
     assert "secret can be read by every user" in capsys.readouterr().err
@@ -75,16 +137,18 @@ def test_what_an_agent_would_warn_of_is_1(
     assert "passphrase" in capsys.readouterr().err
 
 
-def test_an_expired_certificate_is_1(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_exits_with_1_on_expired_certificate(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     old = signed(authority(tmp_path), "old", days=-1)
-    given = ["--http-cert", str(old.cert), "--http-key", str(old.key)]
-    assert main(["config", "check", *given]) == 1
+    flags = ["--http-cert", str(old.cert), "--http-key", str(old.key)]
+    assert main(["config", "check", *flags]) == 1
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
     assert f"coterie: http_cert: the certificate in {old.cert} has expired on" in err
 
 
-def test_a_disk_key_is_checked_and_not_shown(
+def test_disk_key_is_validated_but_never_printed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "key").write_text("between us")
@@ -99,13 +163,14 @@ def test_a_disk_key_is_checked_and_not_shown(
     assert "disk_key: the data directory" in capsys.readouterr().err
 
 
-def test_what_this_user_may_not_write_to_is_1(
+def test_check_exits_with_1_on_unwritable_paths(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     check = ["config", "check", "--data-dir", str(tmp_path), "--audit", str(tmp_path / "audit.log")]
     assert main(check) == 0
     capsys.readouterr()
-    monkeypatch.setattr(os, "access", lambda path, mode: mode != os.W_OK)  # root may do all
+    # Fake the permission check, because root can write anywhere.
+    monkeypatch.setattr(os, "access", lambda path, mode: mode != os.W_OK)
     assert main(check) == 1
     lines = capsys.readouterr().err.splitlines()
     for setting, line in zip(("data_dir", "audit"), lines, strict=True):
@@ -113,7 +178,7 @@ def test_what_this_user_may_not_write_to_is_1(
 
 
 @pytest.mark.parametrize(
-    ("options", "code", "named"),
+    ("options", "code", "expected"),
     [
         (["--profile", "moon"], 2, "profile"),
         (["--http-cert", "no-such.pem"], 2, "no-such.pem"),
@@ -126,10 +191,10 @@ def test_what_this_user_may_not_write_to_is_1(
         (["--secret-file", new_secret()], 2, "this is a secret, not a file"),
     ],
 )
-def test_what_an_agent_would_refuse_is_named(
-    options: list[str], code: int, named: str, capsys: pytest.CaptureFixture[str]
+def test_check_names_the_invalid_setting(
+    options: list[str], code: int, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["config", "check", *options]) == code
     captured = capsys.readouterr()
     assert (captured.out, captured.err.count("\n")) == ("", 1)
-    assert named in captured.err
+    assert expected in captured.err

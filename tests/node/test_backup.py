@@ -1,4 +1,4 @@
-"""Backups of running nodes: their files, and what a restore does in a cluster."""
+"""Tests for the backup file format, and for online backup and restore in a cluster."""
 
 from __future__ import annotations
 
@@ -13,65 +13,71 @@ from hypothesis import strategies as st
 
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.node import BackupError
-from coterie.node.storage.backup import check, framed, pieces_in
+from coterie.node.storage.backup import encode_backup, read_chunks, verify
 from tests.crdt.corruption import mutated
 from tests.node.test_node import config, until
 
-PIECES = [b"one", b"", b"x" * 300_000]
-WHOLE = b"".join(framed(PIECES[:1] + PIECES[2:]))
+CHUNKS = [b"one", b"", b"x" * 300_000]
+VALID_FILE = b"".join(encode_backup(CHUNKS[:1] + CHUNKS[2:]))
 
 
-def test_a_file_gives_its_pieces_back():
-    file = BytesIO(WHOLE)
-    check(file)
-    assert list(pieces_in(file)) == [b"one", b"x" * 300_000]
+def test_chunks_round_trip():
+    file = BytesIO(VALID_FILE)
+    verify(file)
+    assert list(read_chunks(file)) == [b"one", b"x" * 300_000]
 
 
-@pytest.mark.parametrize("size", [1, 10, 17, 19, 25, 26, 1000, len(WHOLE) - 33, len(WHOLE) - 1])
-def test_a_file_that_was_cut_off_is_refused(size):
-    with pytest.raises(BackupError, match=r"the backup is damaged \(its end is missing\); try: "):
-        check(BytesIO(WHOLE[:size]))
+@pytest.mark.parametrize(
+    "size", [1, 10, 17, 19, 25, 26, 1000, len(VALID_FILE) - 33, len(VALID_FILE) - 1]
+)
+def test_truncated_file_is_rejected(size):
+    with pytest.raises(
+        BackupError, match=r"the backup is damaged \(the file is truncated\); try: "
+    ):
+        verify(BytesIO(VALID_FILE[:size]))
 
 
 @settings(max_examples=300, deadline=None, derandomize=True, database=None)
 @given(st.data())
-def test_any_damage_is_noticed(data):
-    small = b"".join(framed([b"one", b"two"]))
+def test_any_corruption_is_detected(data):
+    small = b"".join(encode_backup([b"one", b"two"]))
     damaged = data.draw(mutated(small))
     if damaged != small:
         with pytest.raises(BackupError):
-            check(BytesIO(damaged))
+            verify(BytesIO(damaged))
 
 
 @pytest.mark.parametrize(
-    ("content", "sentence"),
+    ("content", "message"),
     [
-        (b"", "this is no backup"),
-        (b"SQLite format 3\0" + bytes(100), "this is no backup"),
-        (b"coterie backup 2\n", r"format 2, and this release reads format 1\); try: a later"),
-        (WHOLE + b"x", "changed after it was written"),
+        (b"", "the file is not a backup"),
+        (b"SQLite format 3\0" + bytes(100), "the file is not a backup"),
+        (b"coterie backup 2\n", r"format 2, and this release reads format 1\); try: upgrade"),
+        (VALID_FILE + b"x", "checksum mismatch"),
     ],
 )
-async def test_other_files_are_refused_and_change_nothing(tmp_path, content, sentence):
+async def test_restore_of_invalid_file_fails_without_changes(tmp_path, content, message):
     (tmp_path / "file").write_bytes(content)
     async with Node(config("n")) as node:
         node.counter("visits").increment()
         before = node.digest()
-        with pytest.raises(BackupError, match=sentence):
+        with pytest.raises(BackupError, match=message):
             await node.restore(tmp_path / "file")
         assert node.digest() == before
 
 
-async def test_pieces_that_are_no_state_are_refused(tmp_path):
-    (tmp_path / "file").write_bytes(WHOLE)
+async def test_restore_rejects_undecodable_chunks(tmp_path):
+    (tmp_path / "file").write_bytes(VALID_FILE)
     async with Node(config("n")) as node:
         with pytest.raises(BackupError, match="damaged"):
             await node.restore(tmp_path / "file")
         assert node.names() == {}
 
 
-async def test_a_backup_has_one_moment_while_others_write(tmp_path):
-    """Each change moves one from one entry to another, so the sum is the same at all moments."""
+async def test_backup_is_consistent_under_concurrent_writes(tmp_path):
+    """Each write moves a unit between two entries, so every consistent snapshot has the same
+    sum.
+    """
     path, size = tmp_path / "backup", 3000
     async with Node(config("n")) as node:
         entries = node.map("m")
@@ -92,7 +98,7 @@ async def test_a_backup_has_one_moment_while_others_write(tmp_path):
             await until(lambda: moved)
             before = moved
             await node.backup(path)
-            assert moved > before, "writes go on"
+            assert moved > before, "writes must continue during the backup"
             nursery.cancel_scope.cancel()
     assert os.listdir(tmp_path) == ["backup"]
     assert path.stat().st_mode & 0o777 == 0o600
@@ -104,7 +110,7 @@ async def test_a_backup_has_one_moment_while_others_write(tmp_path):
     assert {*values.values()} != {1000}
 
 
-async def test_a_backup_that_fails_leaves_the_earlier_one(tmp_path):
+async def test_failed_backup_keeps_the_previous_file(tmp_path):
     path = tmp_path / "backup"
     path.write_text("earlier")
     async with Node(config("n")) as node:
@@ -112,12 +118,12 @@ async def test_a_backup_that_fails_leaves_the_earlier_one(tmp_path):
             await node.backup(path)
         assert scope.cancelled_caught
         with pytest.raises(FileNotFoundError):
-            await node.backup(tmp_path / "no folder" / "backup")
+            await node.backup(tmp_path / "missing" / "backup")
     assert path.read_text() == "earlier"
     assert os.listdir(tmp_path) == ["backup"]
 
 
-async def test_a_restore_in_a_cluster_keeps_what_was_changed_since(tmp_path):
+async def test_restore_keeps_changes_made_after_the_backup(tmp_path):
     path = tmp_path / "backup"
     async with (
         Node(config("a", data_dir=tmp_path / "a")) as a,
@@ -144,7 +150,7 @@ async def test_a_restore_in_a_cluster_keeps_what_was_changed_since(tmp_path):
         assert a.counter("visits").value == 4
 
 
-async def test_a_new_cluster_gets_everything_back_from_one_member(tmp_path):
+async def test_restore_on_one_member_replicates_to_a_new_cluster(tmp_path):
     path = tmp_path / "backup"
     async with Node(config("old")) as old:
         old.map("m").update({str(at): at for at in range(700)})
@@ -166,8 +172,8 @@ async def test_a_new_cluster_gets_everything_back_from_one_member(tmp_path):
         assert a.map("m").value == values
 
 
-@pytest.mark.parametrize("asked", [True, False])
-async def test_a_stock_can_be_sold_on_in_a_new_cluster(tmp_path, asked):
+@pytest.mark.parametrize("take_rights", [True, False])
+async def test_bounded_counter_rights_are_recoverable_in_a_new_cluster(tmp_path, take_rights):
     path = tmp_path / "backup"
     async with Node(config("old")) as old:
         old.bounded("stock").increment(10)
@@ -178,16 +184,17 @@ async def test_a_stock_can_be_sold_on_in_a_new_cluster(tmp_path, asked):
         await b.sync(acks=2, timeout=20)
         await a.restore(path)
         assert a.bounded("stock").rights == 0
-        if asked:
+        if take_rights:
             await a.restore(path, take_rights=True)
         else:
-            a.force_leave("old")  # nobody lists that name, and nobody else has its rights
+            # No member is named "old", and no member has taken over its rights.
+            a.force_leave("old")
         await until(lambda: a.bounded("stock").rights == 7)
         assert b.bounded("stock").rights == 2
         a.bounded("stock").decrement(7)
 
 
-def test_the_other_kinds_of_node_have_it_too(tmp_path):
+def test_threaded_nodes_support_backup_and_restore(tmp_path):
     path = tmp_path / "backup"
     with BlockingNode(config("blocking")) as node:
         node.set("s").add("x")
@@ -206,57 +213,57 @@ def test_the_other_kinds_of_node_have_it_too(tmp_path):
     asyncio.run(main())
 
 
-def unsealed(path):
-    """The same backup as releases without seals wrote it."""
-    pieces = list(pieces_in(BytesIO(path.read_bytes())))
-    return BytesIO(b"".join(framed(pieces[:-1])))
+def without_mac(path):
+    """Return the backup at `path` as a release without MACs would have written it."""
+    chunks = list(read_chunks(BytesIO(path.read_bytes())))
+    return BytesIO(b"".join(encode_backup(chunks[:-1])))
 
 
-async def restore_from_outside(node, file, *, take_rights=False):
+async def restore_untrusted(node, file, *, take_rights=False):
     return await node._restore_from(file, True, take_rights, is_trusted=False)
 
 
-def test_a_seal_needs_the_key_and_all_that_is_before_it():
-    pieces = [b"one", b"two"]
-    whole = b"".join(framed(pieces, b"key"))
-    assert check(BytesIO(whole), [b"key"])
-    assert not check(BytesIO(whole), [b"other"])
-    assert not check(BytesIO(whole))
-    assert not check(BytesIO(b"".join(framed(pieces))), [b"key"])
-    *_, seal = pieces_in(BytesIO(whole))
+def test_mac_requires_the_key_and_covers_all_preceding_chunks():
+    chunks = [b"one", b"two"]
+    content = b"".join(encode_backup(chunks, b"key"))
+    assert verify(BytesIO(content), [b"key"])
+    assert not verify(BytesIO(content), [b"other"])
+    assert not verify(BytesIO(content))
+    assert not verify(BytesIO(b"".join(encode_backup(chunks))), [b"key"])
+    *_, mac = read_chunks(BytesIO(content))
     for forged in (
-        [b"one", seal],
-        [b"two", b"one", seal],
-        [*pieces, seal, b"x"],
-        [*pieces, b"x" + seal],
+        [b"one", mac],
+        [b"two", b"one", mac],
+        [*chunks, mac, b"x"],
+        [*chunks, b"x" + mac],
     ):
-        assert not check(BytesIO(b"".join(framed(forged))), [b"key"])
+        assert not verify(BytesIO(b"".join(encode_backup(forged))), [b"key"])
 
 
-async def test_a_sealed_backup_is_whole_in_a_cluster_with_the_secret(tmp_path):
+async def test_untrusted_restore_includes_pickles_only_with_the_same_secret(tmp_path):
     async with Node(config("old")) as old:
         old.map("cachelib").put("session", b"pickled", ttl=3600)
         await old.backup(tmp_path / "backup")
     for settings_, left_out in ({}, 0), ({"secret": "other"}, 1), ({"secret": None}, 1):
         async with Node(config("new", **settings_)) as new:
             with (tmp_path / "backup").open("rb") as file:
-                assert await restore_from_outside(new, file) == (0, left_out)
+                assert await restore_untrusted(new, file) == (0, left_out)
             assert ("session" in new.map("cachelib")) == (not left_out)
             await new.restore(tmp_path / "backup")
             assert new.map("cachelib")["session"] == b"pickled"
 
 
-async def test_without_a_secret_no_backup_is_sealed(tmp_path):
-    """Anybody could make such a seal, also where the cluster has a name."""
+async def test_backup_has_no_mac_without_a_secret(tmp_path):
+    """Without a secret, an attacker could forge the MAC, even if the cluster has a name."""
     async with Node(config("n", secret=None, cluster="named")) as node:
         node.map("cachelib")["session"] = b"pickled"
         await node.backup(tmp_path / "backup")
         with (tmp_path / "backup").open("rb") as file:
-            assert await restore_from_outside(node, file) == (0, 1)
+            assert await restore_untrusted(node, file) == (0, 1)
 
 
-async def test_a_restore_that_leaves_sessions_out_ends_none(tmp_path):
-    """Neither where it takes place, nor at members that meet the restored one later."""
+async def test_skipping_pickled_values_does_not_delete_live_values(tmp_path):
+    """Skipping must not act as a deletion, either locally or on members that sync later."""
     async with Node(config("a")) as a:
         sessions = a.map("django cache")
         sessions.update({"same": b"1", "changed": b"1", "deleted": b"1"})
@@ -265,43 +272,43 @@ async def test_a_restore_that_leaves_sessions_out_ends_none(tmp_path):
         sessions["changed"] = b"2"
         del sessions["deleted"], a.map("m")["x"]
         live = {"same": b"1", "changed": b"2"}
-        assert await restore_from_outside(a, unsealed(tmp_path / "backup")) == (1, 3)
+        assert await restore_untrusted(a, without_mac(tmp_path / "backup")) == (1, 3)
         assert (sessions.value, a.map("m").value) == (live, {"x": 1})
         async with Node(config("b")) as b:
-            assert await restore_from_outside(b, unsealed(tmp_path / "backup")) == (0, 3)
+            assert await restore_untrusted(b, without_mac(tmp_path / "backup")) == (0, 3)
             assert (b.map("django cache").value, b.map("m").value) == ({}, {"x": 1})
             await b.join([str(a.address)])
             await until(lambda: len(b.members()) == 2 and a.digest() == b.digest())
             assert a.map("django cache").value == b.map("django cache").value == live
             assert not a._active().store.comparer.repaired + b._active().store.comparer.repaired, (
-                "no data differed"
+                "range sync must not have repaired anything"
             )
 
 
-async def test_an_older_session_stays_where_a_later_one_is_left_out(tmp_path):
+async def test_older_value_survives_when_its_replacement_is_skipped(tmp_path):
     async with Node(config("a")) as a, Node(config("b")) as b:
         a.map("cachelib")["session"] = b"1"
         await a.backup(tmp_path / "first")
         a.map("cachelib")["session"] = b"2"
         await a.backup(tmp_path / "second")
         await b.restore(tmp_path / "first")
-        assert await restore_from_outside(b, unsealed(tmp_path / "second")) == (0, 1)
+        assert await restore_untrusted(b, without_mac(tmp_path / "second")) == (0, 1)
         assert b.map("cachelib")["session"] == b"1"
 
 
-async def test_many_sessions_are_left_out_only_if_their_cluster_is_gone(tmp_path, monkeypatch):
-    """Each would be a gap in the causal context, for a member that may still bring it."""
-    monkeypatch.setattr("coterie.node.storage.backup.GAPS_MAX", 2)
+async def test_skipping_many_values_requires_take_rights(tmp_path, monkeypatch):
+    """Each skipped value leaves a gap in the causal context, so a member can still deliver it."""
+    monkeypatch.setattr("coterie.node.storage.backup.MAX_CONTEXT_GAPS", 2)
     async with Node(config("old")) as old:
         for number in range(3):
             old.map("cachelib")[str(number)] = b"pickled"
             old.map("m")[str(number)] = number
         await old.backup(tmp_path / "backup")
-        assert await restore_from_outside(old, unsealed(tmp_path / "backup")) == (0, 3)
+        assert await restore_untrusted(old, without_mac(tmp_path / "backup")) == (0, 3)
     async with Node(config("new")) as new:
-        with pytest.raises(BackupError, match=r"3 values.*; try: --take-rights if"):
-            await restore_from_outside(new, unsealed(tmp_path / "backup"))
+        with pytest.raises(BackupError, match=r"3 values.*; try: pass --take-rights if"):
+            await restore_untrusted(new, without_mac(tmp_path / "backup"))
         assert new.names() == {}
-        done = await restore_from_outside(new, unsealed(tmp_path / "backup"), take_rights=True)
+        done = await restore_untrusted(new, without_mac(tmp_path / "backup"), take_rights=True)
         assert (done, new.names()) == ((0, 3), {"m": "map"})
-        assert len([*new._active().store.context.spans()]) == 1, "it has no gaps"
+        assert len([*new._active().store.context.spans()]) == 1, "the context must have no gaps"

@@ -1,4 +1,4 @@
-"""Config: what is accepted, what is refused, and whose word counts."""
+"""Tests for `Config`: validation, normalization and the precedence of sources."""
 
 import pickle
 from dataclasses import fields, replace
@@ -13,7 +13,7 @@ from coterie.node import Config, ConfigError, NodeError
 from coterie.node.config import HostName, place_of
 
 
-def test_the_defaults_are_a_loopback_node_with_the_documented_port() -> None:
+def test_default_config_binds_loopback_on_the_documented_port() -> None:
     config = Config(name="n0")
     assert str(config.bind_address) == "127.0.0.1:7847"
     assert config.secret_bytes == b""
@@ -21,7 +21,7 @@ def test_the_defaults_are_a_loopback_node_with_the_documented_port() -> None:
     assert Config().name == gethostname()
 
 
-def test_a_config_is_pickled_for_processes_that_are_started_with_it() -> None:
+def test_config_survives_pickling() -> None:
     commands = {"on_query": {"load": "uptime"}, "on_event": {"deploy": "./deploy.sh"}}
     config = Config(tags={"role": "web"}, join=["web-1"], secret="secret", handover=3, **commands)
     assert pickle.loads(pickle.dumps(config)) == config
@@ -38,7 +38,7 @@ def test_a_config_is_pickled_for_processes_that_are_started_with_it() -> None:
         ("127.0.0.1", "127.0.0.1:7847"),
     ],
 )
-def test_bind_takes_the_usual_forms(text: str, shown: str) -> None:
+def test_bind_accepts_common_address_formats(text: str, shown: str) -> None:
     assert str(Config(bind=text).bind_address) == shown
 
 
@@ -93,7 +93,7 @@ def test_bind_takes_the_usual_forms(text: str, shown: str) -> None:
         ("command_timeout", True),
     ],
 )
-def test_a_setting_that_cannot_be_used_is_named(field: str, value: Any) -> None:
+def test_invalid_setting_raises_error_that_names_the_field(field: str, value: Any) -> None:
     with pytest.raises(ConfigError, match=f"^{field}: ") as caught:
         Config(**{field: value})
     assert caught.value.field == field
@@ -103,19 +103,19 @@ def test_a_setting_that_cannot_be_used_is_named(field: str, value: Any) -> None:
 
 
 @pytest.mark.parametrize(("given", "seconds"), [("10m", 600), ("90", 90), (0, 0), (1.5, 1.5)])
-def test_services_are_hidden_after_a_length_of_time(given: Any, seconds: float) -> None:
+def test_hide_services_after_accepts_durations(given: Any, seconds: float) -> None:
     assert Config(hide_services_after=given).hide_services_after == seconds
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0", "[::]:7849", "192.0.2.1:7849"])
-def test_probes_may_come_from_other_machines(text: str) -> None:
+def test_health_accepts_non_loopback_addresses(text: str) -> None:
     address = Config(health=text).health_address
     assert address is not None
     assert address.port == 7849
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:7847", "192.0.2.1:7847", "[::]:7847"])
-def test_beyond_loopback_a_secret_is_asked_for(bind: str) -> None:
+def test_non_loopback_bind_requires_a_secret(bind: str) -> None:
     with pytest.raises(ConfigError, match=r"^secret: .*keygen"):
         Config(bind=bind)
     assert Config(bind=bind, secret="s").secret_bytes == b"s"
@@ -132,23 +132,25 @@ def test_beyond_loopback_a_secret_is_asked_for(bind: str) -> None:
         ({"bind": "10.0.0.5:7900", "secret": "s"}, "10.0.0.5:7900", "local"),
     ],
 )
-def test_a_local_node_needs_an_application_only(settings: Any, bind: str, profile: str) -> None:
+def test_local_config_derives_bind_and_profile_from_join(
+    settings: Any, bind: str, profile: str
+) -> None:
     config = Config.local("shop", **settings)
     assert (config.application, config.bind, config.profile) == ("shop", bind, profile)
     assert Config.load(environ={"COTERIE_APPLICATION": "shop"}, **settings) == config
     assert pickle.loads(pickle.dumps(config)) == config
 
 
-def test_a_local_node_that_other_machines_reach_needs_a_secret() -> None:
+def test_local_config_with_remote_seeds_requires_a_secret() -> None:
     with pytest.raises(ConfigError, match=r"^secret: .*keygen"):
         Config.local("shop", join=["10.0.0.2"])
 
 
-def test_the_secret_is_not_shown() -> None:
+def test_repr_hides_the_secret() -> None:
     assert "hunter2" not in repr(Config(secret="hunter2"))
 
 
-def test_join_and_tags_are_detached_from_what_was_handed_in() -> None:
+def test_join_and_tags_are_copied() -> None:
     join, tags = ["a.example"], {"role": "web"}
     config = Config(join=join, tags=tags)
     join.append("b.example")
@@ -157,7 +159,7 @@ def test_join_and_tags_are_detached_from_what_was_handed_in() -> None:
     assert config.tags == {"role": "web"}
 
 
-def test_flags_override_the_environment_and_the_environment_the_file(tmp_path: Path) -> None:
+def test_flags_override_environment_and_environment_overrides_file(tmp_path: Path) -> None:
     file = tmp_path / "coterie.toml"
     file.write_text('name = "file"\nbind = "127.0.0.1:1"\nhttp = "127.0.0.1:2"\n[tags]\na = "b"\n')
     environ = {"COTERIE_NAME": "environment", "COTERIE_BIND": "127.0.0.1:3", "COTERIE_AGENT": "x"}
@@ -167,7 +169,7 @@ def test_flags_override_the_environment_and_the_environment_the_file(tmp_path: P
     assert config.join == ()
 
 
-def test_line_ends_in_the_environment_do_not_count() -> None:
+def test_environment_values_are_stripped() -> None:
     environ = {
         "COTERIE_NAME": "web-1\n",
         "COTERIE_PROFILE": " wan\r\n",
@@ -177,56 +179,56 @@ def test_line_ends_in_the_environment_do_not_count() -> None:
     assert (config.name, config.profile, config.bind) == ("web-1", "wan", "[::1]:1")
 
 
-def test_join_in_the_environment_is_separated_by_commas() -> None:
+def test_join_variable_is_comma_separated() -> None:
     config = Config.load(environ={"COTERIE_JOIN": "a:1, b:2,"})
     assert config.join == ("a:1", "b:2")
 
 
-def test_an_unknown_key_is_named_with_the_nearest_known_one(tmp_path: Path) -> None:
+def test_unknown_key_error_suggests_the_closest_setting(tmp_path: Path) -> None:
     file = tmp_path / "coterie.toml"
     file.write_text('bnid = "127.0.0.1:1"\n')
-    with pytest.raises(ConfigError, match=r"^bnid: .*coterie\.toml.*try: bind$"):
+    with pytest.raises(ConfigError, match=r"^bnid: .*coterie\.toml.*try: use bind$"):
         Config.load(file, {})
 
 
 @pytest.mark.parametrize(
     "content", [b"name = ", b"\xff\xfe", b"[tags\n", b'name = "a"\nname = "b"']
 )
-def test_a_broken_file_is_one_line(tmp_path: Path, content: bytes) -> None:
+def test_invalid_toml_raises_a_single_line_error(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "coterie.toml"
     file.write_bytes(content)
-    with pytest.raises(ConfigError, match=r"^config: .*is not TOML") as caught:
+    with pytest.raises(ConfigError, match=r"^config: .*is not valid TOML") as caught:
         Config.load(file, {})
     assert "\n" not in str(caught.value)
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_missing_config_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot read .*No such file"):
         Config.load(tmp_path / "absent.toml", {})
 
 
-def test_the_secret_file_is_read_and_stripped(tmp_path: Path) -> None:
+def test_secret_file_is_read_and_stripped(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_text("  hunter2\n")
     assert Config.load(environ={"COTERIE_SECRET_FILE": str(file)}).secret_bytes == b"hunter2"
     assert Config.load(environ={}, secret_file=file).secret_bytes == b"hunter2"
 
 
-def test_a_later_secret_replaces_an_earlier_secret_file(tmp_path: Path) -> None:
+def test_secret_flag_overrides_secret_file_variable(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_text("from the file")
     environ = {"COTERIE_SECRET_FILE": str(file)}
     assert Config.load(environ=environ, secret="flag").secret_bytes == b"flag"
 
 
-def test_two_secrets_of_one_source_are_refused(tmp_path: Path) -> None:
+def test_secret_and_secret_file_in_the_same_source_are_rejected(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_text("a")
     with pytest.raises(ConfigError, match=r"^secret_file: "):
         Config.load(environ={"COTERIE_SECRET": "b", "COTERIE_SECRET_FILE": str(file)})
 
 
-def test_an_unreadable_or_empty_secret_file_is_named_with_the_reason(tmp_path: Path) -> None:
+def test_unreadable_or_empty_secret_file_is_reported_with_the_reason(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"^secret_file: .*absent.*No such file"):
         Config.load(environ={}, secret_file=tmp_path / "absent")
     with pytest.raises(ConfigError, match=r"^secret_file: .*directory"):
@@ -246,7 +248,7 @@ secret = "hunter2"
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_a_configuration_is_read_as_editors_save_it(tmp_path, encoding, end):
+def test_config_file_accepts_common_encodings_and_line_endings(tmp_path, encoding, end):
     file = tmp_path / "COTERIE.TOML"
     file.write_bytes(SETTINGS.replace("\n", end).encode(encoding))
     config = Config.load(file, {})
@@ -257,19 +259,19 @@ def test_a_configuration_is_read_as_editors_save_it(tmp_path, encoding, end):
 @pytest.mark.parametrize(
     ("content", "cause"),
     [
-        ("# Käfer\n".encode("latin-1"), "line 1 has a character in another encoding"),
+        ("# Käfer\n".encode("latin-1"), "cannot decode line 1"),
         ("a = 1\nname = “web-1”\n".encode(), "line 2, column 8.: left double quotation mark"),
         ("name\u00a0= 'a'\n".encode(), "no-break space"),
     ],
 )
-def test_a_configuration_that_cannot_be_read_says_where_and_why(tmp_path, content, cause):
+def test_toml_error_reports_the_position_and_the_cause(tmp_path, content, cause):
     file = tmp_path / "coterie.toml"
     file.write_bytes(content)
-    with pytest.raises(ConfigError, match=f"is not TOML .*{cause}"):
+    with pytest.raises(ConfigError, match=f"is not valid TOML .*{cause}"):
         Config.load(file, {})
 
 
-def test_a_configuration_without_settings_is_mentioned(tmp_path, caplog):
+def test_empty_config_file_logs_a_warning(tmp_path, caplog):
     file = tmp_path / "coterie.toml"
     file.touch()
     Config.load(file, {})
@@ -289,71 +291,71 @@ SECRET = "YWJjZGVm0123456789+/="
         f"{SECRET}\n".encode("utf-16-le"),
     ],
 )
-def test_a_secret_is_the_same_from_everywhere(tmp_path, content):
+def test_secret_is_normalized_identically_from_every_source(tmp_path, content):
     file = tmp_path / "secret"
     file.write_bytes(content)
-    wanted = SECRET.encode()
-    assert Config.load(environ={}, secret_file=file).secret_bytes == wanted
-    assert Config(secret=content).secret_bytes == wanted
+    expected = SECRET.encode()
+    assert Config.load(environ={}, secret_file=file).secret_bytes == expected
+    assert Config(secret=content).secret_bytes == expected
     if content.isascii() and b"\0" not in content:
         environ = {"COTERIE_SECRET": content.decode()}
-        assert Config.load(environ=environ).secret_bytes == wanted
-        assert Config(secret=content.decode()).secret_bytes == wanted
+        assert Config.load(environ=environ).secret_bytes == expected
+        assert Config(secret=content.decode()).secret_bytes == expected
 
 
 @pytest.mark.parametrize(
     "secret", [b"\xff\xfe\x00\xd8\x07", b"\x81\x00\x13", b"p\xc3\xa4ss", b"a\0b"]
 )
-def test_a_secret_of_any_bytes_stays_as_it_is(secret):
+def test_binary_secret_is_unchanged(secret):
     assert Config(secret=secret).secret_bytes == secret
 
 
-def test_a_secret_of_white_space_is_none():
+def test_blank_secret_is_rejected():
     for secret in (" \n", b"\n", "\ufeff"):
         with pytest.raises(ConfigError, match=r"^secret: "):
             Config(secret=secret)
 
 
-def test_a_relative_data_dir_is_that_of_the_moment_when_the_config_was_made(tmp_path, monkeypatch):
-    gone = tmp_path / "gone"
-    gone.mkdir()
+def test_relative_data_dir_is_resolved_when_the_config_is_created(tmp_path, monkeypatch):
+    removed = tmp_path / "gone"
+    removed.mkdir()
     monkeypatch.chdir(tmp_path)
     config = Config.local("shop", data_dir="var/shop")
-    monkeypatch.chdir(gone)
-    for same in (config, replace(config, name="b"), pickle.loads(pickle.dumps(config))):
-        assert place_of(same.data_dir) == tmp_path / "var" / "shop"
-        assert same.data_dir == "var/shop"
-    gone.rmdir()
+    monkeypatch.chdir(removed)
+    for equivalent in (config, replace(config, name="b"), pickle.loads(pickle.dumps(config))):
+        assert place_of(equivalent.data_dir) == tmp_path / "var" / "shop"
+        assert equivalent.data_dir == "var/shop"
+    removed.rmdir()
     assert Config(data_dir=str(tmp_path)).data_dir == str(tmp_path)
-    with pytest.raises(ConfigError, match="working folder of this process was removed"):
+    with pytest.raises(ConfigError, match="working directory of this process was removed"):
         Config(data_dir="var")
 
 
-def test_a_secret_file_counts_from_the_configuration_or_as_before_from_the_working_folder(
+def test_relative_secret_file_prefers_working_directory_over_config_directory(
     tmp_path, monkeypatch, caplog
 ):
-    there, here = tmp_path / "etc", tmp_path / "here"
-    for folder in (there, here):
-        folder.mkdir()
-    file = there / "coterie.toml"
+    config_dir, working_dir = tmp_path / "etc", tmp_path / "here"
+    for directory in (config_dir, working_dir):
+        directory.mkdir()
+    file = config_dir / "coterie.toml"
     file.write_text('secret_file = "secret"\ndata_dir = "data"\n')
-    (there / "secret").write_text("beside the file")
-    (there / "secret").chmod(0o600)
-    monkeypatch.chdir(here)
+    (config_dir / "secret").write_text("next to the file")
+    (config_dir / "secret").chmod(0o600)
+    monkeypatch.chdir(working_dir)
     config = Config.load(file, {})
-    assert config.secret_bytes == b"beside the file"
-    assert str(config.data_dir) == "data", "it is always in the working folder"
+    assert config.secret_bytes == b"next to the file"
+    assert str(config.data_dir) == "data", "data_dir is always in the working directory"
     assert caplog.text == ""
-    (here / "secret").write_text("in the working folder")
-    assert Config.load(file, {}).secret_bytes == b"in the working folder"
+    (working_dir / "secret").write_text("in the working directory")
+    assert Config.load(file, {}).secret_bytes == b"in the working directory"
     assert "secret_file: " in caplog.text
-    monkeypatch.chdir(there)
+    monkeypatch.chdir(config_dir)
     caplog.clear()
-    assert Config.load("coterie.toml", {}).secret_bytes == b"beside the file"
+    assert Config.load("coterie.toml", {}).secret_bytes == b"next to the file"
     assert caplog.text == ""
 
 
-def test_several_join_addresses_may_stand_in_one_text():
+def test_join_item_may_contain_comma_separated_addresses():
     assert Config(join=["web-1,web-2:1, web-3,", "web-4"]).join == (
         "web-1", "web-2:1", "web-3", "web-4",
     )  # fmt: skip
@@ -369,37 +371,37 @@ def test_several_join_addresses_may_stand_in_one_text():
         ("join", "10.0.0.5.1:7847", "is not an IP address"),
         ("join", "fe80::1", "link-local"),
         ("join", "[fe80::1%eth0]:7847", "link-local"),
-        ("join", '"web-1:7847"', 'it has a "'),
-        ("join", "10.0.0.0/8", "it has a /"),
+        ("join", '"web-1:7847"', 'it contains a "'),
+        ("join", "10.0.0.0/8", "it contains a /"),
         ("bind", "010.0.0.5", "010 means 8"),
         ("bind", "fe80::1", "link-local"),
         ("advertise", "fe80::1", "link-local"),
         ("advertise", "web-1", "is not an IP address"),
-        ("advertise", "0.0.0.0:7847", "no address of one machine"),
-        ("advertise", "224.0.0.1", "no address of one machine"),
+        ("advertise", "0.0.0.0:7847", "not a unicast address"),
+        ("advertise", "224.0.0.1", "not a unicast address"),
         ("advertise", 7847, "is not host:port"),
     ],
 )
-def test_an_address_that_would_lead_elsewhere_is_refused_with_the_reason(field, address, cause):
+def test_misleading_address_is_rejected_with_the_reason(field, address, cause):
     value = [address] if field == "join" else address
     with pytest.raises(ConfigError, match=f"^{field}: .*{cause}"):
         Config(**{field: value, "secret": "s"})
 
 
-def test_editors_and_programs_see_the_settings():
+def test_signature_lists_all_settings():
     assert [*signature(Config).parameters] == [field.name for field in fields(Config)]
 
 
-def test_names_and_short_addresses_can_be_joined():
+def test_join_accepts_host_names_and_short_ipv4_forms():
     join = ("web-1.2", "10-0-0-5.web", "1a", "127.1", "0xcafe.example", "[::ffff:10.0.0.5]:1")
     assert Config(join=join).join == join
 
 
-def test_an_ipv4_address_in_the_form_of_ipv6_is_the_same():
+def test_ipv4_mapped_address_is_normalized():
     assert str(Config(bind="[::ffff:127.0.0.1]:1").bind_address) == "127.0.0.1:1"
 
 
-def test_the_advertised_address_comes_from_every_source(tmp_path):
+def test_advertise_is_read_from_every_source(tmp_path):
     file = tmp_path / "coterie.toml"
     file.write_text('advertise = "192.0.2.1"\n')
     assert str(Config.load(file, {}).advertise_address) == "192.0.2.1:0"
@@ -411,7 +413,7 @@ def test_the_advertised_address_comes_from_every_source(tmp_path):
     assert Config().advertise_address is None
 
 
-def test_several_addresses_may_be_a_list_in_the_file(tmp_path):
+def test_config_file_accepts_lists_for_http_and_bind(tmp_path):
     file = tmp_path / "agent.toml"
     file.write_text('http = ["127.0.0.1:7858", "unix:agent.sock"]\nbind = ["127.0.0.1:7857"]\n')
     config = Config.load(file, {})
@@ -419,6 +421,6 @@ def test_several_addresses_may_be_a_list_in_the_file(tmp_path):
 
 
 @pytest.mark.parametrize("field", ["handover", "horizon", "command_timeout", "hide_services_after"])
-def test_lengths_of_time_may_have_a_unit(field: str) -> None:
+def test_durations_accept_units(field: str) -> None:
     found = {getattr(Config(**{field: length}), field) for length in (120, "120", "120s", "2m")}
     assert found == {120.0}

@@ -1,4 +1,4 @@
-"""The records of a node on disk."""
+"""Tests for `Disk`, the SQLite storage of a node."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def recovered(path: Path) -> dict[bytes, bytes]:
     return disk.recovered
 
 
-async def test_what_was_flushed_is_there_again(tmp_path: Path) -> None:
+async def test_flushed_records_survive_reopening(tmp_path: Path) -> None:
     async with running(tmp_path) as disk:
         disk.save([(b"a", b"1"), (b"b", b"2"), (b"c", b"3")])
         disk.save([(b"b", None), (b"a", b"4")])
@@ -51,8 +51,8 @@ async def test_what_was_flushed_is_there_again(tmp_path: Path) -> None:
     assert recovered(tmp_path) == {b"a": b"4", b"c": b"3"}
 
 
-async def test_a_replaced_value_soon_leaves_the_log_too(tmp_path, monkeypatch):
-    monkeypatch.setattr("coterie.node.storage.disk.CLEAN_AFTER", 0.05)
+async def test_replaced_value_is_scrubbed_from_the_wal(tmp_path, monkeypatch):
+    monkeypatch.setattr("coterie.node.storage.disk.SCRUB_DELAY_SECONDS", 0.05)
     log = tmp_path / "state.db-wal"
     async with running(tmp_path) as disk:
         for value in (b"old value", None):
@@ -63,20 +63,21 @@ async def test_a_replaced_value_soon_leaves_the_log_too(tmp_path, monkeypatch):
     assert recovered(tmp_path) == {b"b": b"2"}
 
 
-def reader_of(path):
-    """Another program that reads the database, and keeps what it has seen."""
+def open_reader(path):
+    """Open a read transaction that pins the current snapshot, as another program would."""
     reader = sqlite3.connect(f"file:{path}/state.db?mode=ro", uri=True, isolation_level=None)
     reader.execute("BEGIN")
     reader.execute("SELECT count(*) FROM records").fetchone()
     return closing(reader)
 
 
-async def test_a_reader_keeps_the_log_and_holds_nothing_up(tmp_path, monkeypatch):
-    monkeypatch.setattr("coterie.node.storage.disk.OTHERS_WAIT", 600_000)  # past the test's end
+async def test_reader_blocks_scrubbing_but_not_writes(tmp_path, monkeypatch):
+    # The timeout is so long that waiting for the reader would hang the test.
+    monkeypatch.setattr("coterie.node.storage.disk.BUSY_TIMEOUT_MS", 600_000)
     async with running(tmp_path) as disk:
         disk.save([(b"a", b"old value")])
         await disk.flush()
-        with reader_of(tmp_path):
+        with open_reader(tmp_path):
             disk.save([(b"a", None)])
             await disk.flush()
             assert not await disk.scrub()
@@ -85,32 +86,32 @@ async def test_a_reader_keeps_the_log_and_holds_nothing_up(tmp_path, monkeypatch
             await disk.flush()
         assert await disk.scrub()
         assert not any(b"old value" in file.read_bytes() for file in tmp_path.iterdir())
-    with reader_of(tmp_path):
+    with open_reader(tmp_path):
         assert recovered(tmp_path) == {b"b": b"2"}
 
 
-async def test_the_log_is_emptied_when_a_reader_has_ended(tmp_path, monkeypatch):
-    monkeypatch.setattr("coterie.node.storage.disk.CLEAN_AFTER", 0.05)
-    tried = []
+async def test_scrub_is_retried_until_the_reader_closes(tmp_path, monkeypatch):
+    monkeypatch.setattr("coterie.node.storage.disk.SCRUB_DELAY_SECONDS", 0.05)
+    results = []
     async with running(tmp_path) as disk:
         scrub = disk._scrub
-        monkeypatch.setattr(disk, "_scrub", lambda: tried.append(scrub()) or tried[-1])
-        with reader_of(tmp_path):
+        monkeypatch.setattr(disk, "_scrub", lambda: results.append(scrub()) or results[-1])
+        with open_reader(tmp_path):
             disk.save([(b"a", b"1")])
-            await until(lambda: len(tried) > 1)
-        await until(lambda: tried[-1])
+            await until(lambda: len(results) > 1)
+        await until(lambda: results[-1])
         assert not (tmp_path / "state.db-wal").stat().st_size
-    assert tried[:2] == [False, False]
+    assert results[:2] == [False, False]
 
 
-async def test_a_database_that_is_written_anew_has_no_copy_of_what_was_removed(tmp_path):
-    """SQLite leaves some behind as it moves records between pages."""
-    draw, kept, removed = Random(9), {}, []
+async def test_rewrite_leaves_no_copy_of_removed_records(tmp_path):
+    """SQLite leaves stale copies behind when it moves records between pages."""
+    rng, kept, removed = Random(9), {}, []
     async with running(tmp_path) as disk:
         for step in range(20):
-            new = [b"%06d-%d-%d" % (draw.randrange(10**6), step, n) for n in range(20)]
-            kept |= {key: b"<%s>" % key * draw.choice([1, 3, 20, 100, 600]) for key in new}
-            gone = draw.sample([*kept], 15)
+            new = [b"%06d-%d-%d" % (rng.randrange(10**6), step, n) for n in range(20)]
+            kept |= {key: b"<%s>" % key * rng.choice([1, 3, 20, 100, 600]) for key in new}
+            gone = rng.sample([*kept], 15)
             removed += gone
             disk.save([(key, kept[key]) for key in new])
             disk.save([(key, None) for key in gone if kept.pop(key)])
@@ -120,26 +121,26 @@ async def test_a_database_that_is_written_anew_has_no_copy_of_what_was_removed(t
     assert [key for key in removed if key in contents] == []
 
 
-@pytest.mark.parametrize("most", [1, 5, 1024])
-async def test_any_number_of_records_is_saved_whole(tmp_path, monkeypatch, most):
-    monkeypatch.setattr("coterie.node.storage.disk.MOST_ROWS", most)
+@pytest.mark.parametrize("max_rows", [1, 5, 1024])
+async def test_commit_saves_all_records_for_any_batch_size(tmp_path, monkeypatch, max_rows):
+    monkeypatch.setattr("coterie.node.storage.disk.MAX_ROWS_PER_STATEMENT", max_rows)
     keys = [b"%d" % number for number in range(2_303)]
     async with running(tmp_path) as disk:
         disk.save([(key, b"old") for key in keys])
         await disk.flush()
         disk.save([(key, None if key.endswith(b"7") else b"new") for key in keys[:2_000]])
         await disk.flush()
-    expected = {key: b"old" if place >= 2_000 else b"new" for place, key in enumerate(keys)}
+    expected = {key: b"old" if index >= 2_000 else b"new" for index, key in enumerate(keys)}
     gone = {key for key in keys[:2_000] if key.endswith(b"7")}
     assert recovered(tmp_path) == {key: expected[key] for key in keys if key not in gone}
 
 
-async def test_a_thread_that_computes_does_not_hold_the_disk_up(tmp_path):
-    # It took 5 ms for each record: 50 s.
-    over = threading.Event()
+async def test_cpu_bound_thread_does_not_stall_commits(tmp_path):
+    # With one statement per record, each would wait 5 ms for the GIL: 50 s in total.
+    stop = threading.Event()
 
     def compute():
-        while not over.is_set():
+        while not stop.is_set():
             sum(range(100))
 
     thread = threading.Thread(target=compute)
@@ -150,12 +151,12 @@ async def test_a_thread_that_computes_does_not_hold_the_disk_up(tmp_path):
             with trio.fail_after(10):
                 await disk.flush()
     finally:
-        over.set()
+        stop.set()
         thread.join()
     assert len(recovered(tmp_path)) == 10_000
 
 
-async def test_a_flush_with_nothing_waiting_does_not_end_the_saving(tmp_path: Path) -> None:
+async def test_empty_flush_does_not_stop_the_writer(tmp_path: Path) -> None:
     async with running(tmp_path) as disk:
         await disk.flush()
         disk.save([(b"a", b"1")])
@@ -168,7 +169,7 @@ async def test_a_flush_with_nothing_waiting_does_not_end_the_saving(tmp_path: Pa
     assert recovered(tmp_path) == {b"a": b"1", b"b": b"2"}
 
 
-async def test_a_cancelled_flush_loses_nothing(tmp_path: Path) -> None:
+async def test_cancelled_flush_loses_no_records(tmp_path: Path) -> None:
     async with running(tmp_path) as disk:
         for number in range(50):
             disk.save([(b"%d" % number, b"x")])
@@ -181,39 +182,40 @@ async def test_a_cancelled_flush_loses_nothing(tmp_path: Path) -> None:
     assert len(recovered(tmp_path)) == 51
 
 
-def test_the_directory_is_private(tmp_path: Path) -> None:
+def test_new_directory_is_private(tmp_path: Path) -> None:
     Disk(tmp_path / "new" / "one").close()
     assert (tmp_path / "new" / "one").stat().st_mode & 0o777 == 0o700
 
 
-def test_a_file_in_the_place_of_the_directory_is_refused(tmp_path: Path) -> None:
+def test_data_dir_that_is_a_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("not a directory")
-    with pytest.raises(StartError, match=r"cannot be used \(there is a file in its place\)"):
+    with pytest.raises(StartError, match=r"cannot be used \(it is not a directory\)"):
         Disk(tmp_path / "file")
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # pytest may have threads
-async def test_a_forked_process_that_ends_takes_no_file_away(tmp_path):
-    """SQLite would delete the log that the parent writes when the child closes the database."""
+async def test_forked_child_does_not_delete_the_wal_on_exit(tmp_path):
+    """If the child closed the database, SQLite would delete the WAL that the parent is writing."""
     async with running(tmp_path) as disk:
         if not os.fork():
             disk.close()
             del disk._database
             os._exit(0)
-        os.wait()  # noqa: ASYNC222  # it ends at once
+        # The child exits immediately.
+        os.wait()  # noqa: ASYNC222
         disk.save([(b"a", b"1")])
         await disk.flush()
 
 
-def test_two_disks_in_one_directory_are_refused(tmp_path: Path) -> None:
+def test_directory_cannot_be_opened_twice(tmp_path: Path) -> None:
     first = Disk(tmp_path)
-    with pytest.raises(StartError, match="another process uses it"):
+    with pytest.raises(StartError, match="another process is using it"):
         Disk(tmp_path)
     first.close()
     Disk(tmp_path).close()
 
 
-async def test_a_disk_that_fails_stops_the_node_with_one_clear_error(
+async def test_disk_failure_stops_the_node_and_logs_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = Config(name="n", bind="127.0.0.1:0", data_dir=tmp_path)
@@ -228,8 +230,8 @@ async def test_a_disk_that_fails_stops_the_node_with_one_clear_error(
     assert os.listdir(tmp_path)
 
 
-def test_no_other_user_can_read_the_files(tmp_path):
-    """The member's signing key is in them. Earlier versions left them readable for all."""
+def test_database_files_are_private(tmp_path):
+    """The files contain the member's signing key. Earlier releases left them world-readable."""
     before = os.umask(0o022)
     try:
         tmp_path.chmod(0o755)
@@ -244,30 +246,30 @@ def test_no_other_user_can_read_the_files(tmp_path):
     assert set(modes.values()) == {0o600}
 
 
-OPEN = "import sys; from coterie.node.storage.disk import Disk; Disk(sys.argv[1]).close()"
+OPEN_PROGRAM = "import sys; from coterie.node.storage.disk import Disk; Disk(sys.argv[1]).close()"
 
 
-def open_elsewhere(path):
-    """Open the directory in another process; what it says when it is refused."""
-    command = [sys.executable, "-c", OPEN, str(path)]
-    return subprocess.run(command, capture_output=True, text=True, check=False).stderr
+def open_in_subprocess(path):
+    """Open the directory in another process, and return its error output."""
+    command = [sys.executable, "-c", OPEN_PROGRAM, str(path)]
+    return subprocess.run(command, capture_output=True, insert_text_record=True, check=False).stderr
 
 
-def test_a_program_that_copies_its_own_directory_keeps_the_lock(tmp_path):
-    """The system drops the locks that SQLite has with any `close` of the file."""
+def test_lock_survives_copying_the_directory_in_the_same_process(tmp_path):
+    """Closing any descriptor of the database file drops SQLite's POSIX locks."""
     disk = Disk(tmp_path / "data")
     shutil.copytree(tmp_path / "data", tmp_path / "copy")
-    assert "another process uses it" in open_elsewhere(tmp_path / "data")
+    assert "another process is using it" in open_in_subprocess(tmp_path / "data")
     disk.close()
-    assert not open_elsewhere(tmp_path / "data")
-    assert not open_elsewhere(tmp_path / "copy")
+    assert not open_in_subprocess(tmp_path / "data")
+    assert not open_in_subprocess(tmp_path / "copy")
 
 
 @pytest.mark.parametrize("lost", ["", "state.db", "state.db-wal"])
 @pytest.mark.parametrize("replaced", [False, True])
-async def test_files_that_are_deleted_or_replaced_are_noticed(tmp_path, lost, replaced):
+async def test_deleted_or_replaced_files_raise_disk_error(tmp_path, lost, replaced):
     path = tmp_path / "data"
-    with pytest.raises(DiskError, match="deleted or replaced"):  # noqa: PT012  # the rest is set-up
+    with pytest.raises(DiskError, match="deleted or replaced"):  # noqa: PT012
         async with running(path) as disk:
             disk.save([(b"a", b"1")])
             await disk.flush()
@@ -278,53 +280,53 @@ async def test_files_that_are_deleted_or_replaced_are_noticed(tmp_path, lost, re
             await disk.flush()
 
 
-def damaged(path):
+def corrupt_pages(path):
     Disk(path).close()
     data = bytearray((path / "state.db").read_bytes())
     data[4096:] = b"x" * len(data[4096:])
     (path / "state.db").write_bytes(data)
 
 
-def foreign(path):
+def create_wrong_schema(path):
     with closing(sqlite3.connect(path / "state.db")) as database:
         database.execute("CREATE TABLE records (name TEXT)")
 
 
-def of_another_program(path):
+def create_foreign_database(path):
     with closing(sqlite3.connect(path / "state.db")) as database:
         database.execute("CREATE TABLE songs (name TEXT)")
 
 
-def text(path):
+def insert_text_record(path):
     disk = Disk(path)
     disk._database.execute("INSERT INTO records VALUES ('a', 'b')")
     disk.close()
 
 
 @pytest.mark.parametrize(
-    ("spoil", "remedy"),
+    ("break_database", "remedy"),
     [
-        (damaged, "malformed.*another data_dir: the other members still have the data"),
-        (lambda path: (path / "state.db").write_text("x" * 9999), "not a database.*another data"),
-        (foreign, "no such column.*another data_dir"),
-        (of_another_program, "of another program.*another data_dir"),
-        (text, "not made of bytes.*another data_dir"),
-        (lambda path: (path / "state.db").mkdir(), "directory that this user may write"),
+        (corrupt_pages, "malformed.*use a new data_dir: the other members still have the data"),
+        (lambda path: (path / "state.db").write_text("x" * 9999), "not a database.*use a new data"),
+        (create_wrong_schema, "no such column.*use a new data_dir"),
+        (create_foreign_database, "belongs to another program.*use a new data_dir"),
+        (insert_text_record, "is not bytes.*use a new data_dir"),
+        (lambda path: (path / "state.db").mkdir(), "directory that this user can write to"),
     ],
 )
-def test_each_refusal_has_its_own_advice(tmp_path, spoil, remedy):
-    spoil(tmp_path)
+def test_start_error_has_a_specific_hint_for_each_cause(tmp_path, break_database, remedy):
+    break_database(tmp_path)
     with pytest.raises(StartError, match=remedy):
         Disk(tmp_path)
-    assert "another process" not in open_elsewhere(tmp_path), "it is let go of"
+    assert "another process" not in open_in_subprocess(tmp_path), "the lock must be released"
 
 
-async def test_saving_does_not_wait_for_blocking_calls_of_the_program(tmp_path):
-    over = threading.Event()
+async def test_commit_does_not_depend_on_the_default_thread_pool(tmp_path):
+    stop = threading.Event()
     count = int(trio.to_thread.current_default_thread_limiter().total_tokens)
     async with Node(config("n", data_dir=tmp_path)) as node, trio.open_nursery() as nursery:
         for _ in range(count):
-            nursery.start_soon(trio.to_thread.run_sync, over.wait)
+            nursery.start_soon(trio.to_thread.run_sync, stop.wait)
         try:
             await until(
                 lambda: not trio.to_thread.current_default_thread_limiter().available_tokens
@@ -332,12 +334,10 @@ async def test_saving_does_not_wait_for_blocking_calls_of_the_program(tmp_path):
             node.counter("visits").increment()
             await node.sync(acks=1, timeout=20)
         finally:
-            over.set()
+            stop.set()
 
 
-async def test_a_sync_that_waits_for_the_disk_in_vain_does_not_count_this_member(
-    tmp_path, monkeypatch
-):
+async def test_sync_does_not_count_the_local_member_before_its_commit(tmp_path, monkeypatch):
     slow = trio.Event()
     async with Node(config("n", data_dir=tmp_path)) as node:
         monkeypatch.setattr(Disk, "write", lambda *_: slow.wait())
@@ -347,13 +347,12 @@ async def test_a_sync_that_waits_for_the_disk_in_vain_does_not_count_this_member
         slow.set()
 
 
-async def test_a_node_is_ready_when_what_it_holds_is_on_its_disk_and_stays_so(
-    tmp_path, monkeypatch
-):
+async def test_node_becomes_ready_once_its_data_is_durable_and_stays_ready(tmp_path, monkeypatch):
     write, may_write = Disk.write, trio.Event()
 
     async def write_later(disk, records):
-        with trio.move_on_after(10):  # so that a failure ends this test
+        # The timeout keeps a failing test from hanging.
+        with trio.move_on_after(10):
             await may_write.wait()
         await write(disk, records)
 
@@ -376,7 +375,7 @@ async def test_a_node_is_ready_when_what_it_holds_is_on_its_disk_and_stays_so(
             may_write.set()
 
 
-FULL = """
+FILL_DISK_PROGRAM = """
 import resource, sys, trio
 from coterie.node import Config, DiskError, Node
 
@@ -398,10 +397,10 @@ except DiskError as error:
 """
 
 
-async def test_a_full_disk_is_a_leave_and_loses_nothing_that_was_saved(tmp_path):
-    async with Node(config("stays")) as stays:
-        command = [sys.executable, "-c", FULL, str(tmp_path), str(stays.address)]
-        events = stays.events()
+async def test_node_with_full_disk_leaves_and_keeps_committed_data(tmp_path):
+    async with Node(config("stays")) as survivor:
+        command = [sys.executable, "-c", FILL_DISK_PROGRAM, str(tmp_path), str(survivor.address)]
+        events = survivor.events()
         done = await trio.run_process(command, capture_stdout=True)
         assert isinstance(await anext(events), MemberJoined)
         assert isinstance(await anext(events), MemberLeft)

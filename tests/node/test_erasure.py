@@ -1,4 +1,4 @@
-"""An erasure is confirmed when nothing is left, and not before."""
+"""Tests that a member confirms an erasure only when no trace of the data is left."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ from tests.gossip.conversation import Conversation, where
 
 
 async def confirms(store, seen):
-    """Whether the member with this store says by now that nothing is left."""
+    """Return whether the member with `store` confirms the erasure within a second."""
     with trio.move_on_after(1):
         return await is_gone(store, None, lambda: None, seen, lambda: None)
     return False
 
 
-async def test_a_member_that_lacks_the_removal_of_another_one_confirms_nothing(autojump_clock):
-    talk = Conversation()
-    first, second, late = (talk.peer(name, join=[where("n0")]) for name in ("n0", "n1", "n2"))
-    talk.until(talk.settled, 30)
+async def test_member_does_not_confirm_until_it_has_received_the_removal(autojump_clock):
+    cluster = Conversation()
+    first, second, late = (cluster.peer(name, join=[where("n0")]) for name in ("n0", "n1", "n2"))
+    cluster.until(cluster.settled, 30)
     first.open_value("people", LWWMap)["ann"] = "address"
-    talk.until(talk.agreed, 5)
-    talk.run(5)
-    talk.cut(["n0", "n1"], ["n2"])
+    cluster.until(cluster.agreed, 5)
+    cluster.run(5)
+    cluster.cut(["n0", "n1"], ["n2"])
     first.store.remove([*first.store.entries])
-    talk.until(lambda: not second.open_value("people", LWWMap), 5)
+    cluster.until(lambda: not second.open_value("people", LWWMap), 5)
     seen = mark(second.store)
     assert not await confirms(late.store, seen)
-    talk.heal()
-    talk.until(lambda: talk.settled() and talk.agreed(), 60)
-    talk.run(5)
+    cluster.heal()
+    cluster.until(lambda: cluster.settled() and cluster.agreed(), 60)
+    cluster.run(5)
     assert await confirms(late.store, seen)
     assert not late.open_value("people", LWWMap)
 
 
-async def test_no_key_is_left_in_the_log(autojump_clock):
-    remover, asker, store = (Store(name, HybridClock(lambda: 1)) for name in "abc")
+async def test_member_does_not_confirm_while_the_key_is_in_its_delta_log(autojump_clock):
+    remover, requester, store = (Store(name, HybridClock(lambda: 1)) for name in "abc")
     store.join(remover.change([], [b"ann"]))
-    store.join(asker.change([], [b"mark"]))
+    store.join(requester.change([], [b"mark"]))
     store.cut(CausalContext([("b", 1, 1)]))
     assert not await confirms(store, ["b", 1])
     store.cut(store.context.copy())

@@ -1,4 +1,8 @@
-"""Refusals from real kernels: heard at once, quoted exactly, and never in the way of a datagram."""
+"""Tests for ICMP errors with a real kernel.
+
+Errors must be reported promptly, quote the original datagram, and never cause another datagram to
+be lost.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,8 @@ from coterie.node.network.udp import bind
 pytestmark = pytest.mark.skipif(not error_queue.AVAILABLE, reason="only Linux has error queues")
 
 LOOPBACKS = ["127.0.0.1", "::1"]
-HEARD_MAX = 0.05
-"""Seconds from sending to a closed port until the peer knows: the bound of the issue."""
+MAX_ERROR_LATENCY_SECONDS = 0.05
+"""The maximum time from sending to a closed port until the peer is notified."""
 
 
 @pytest.fixture(params=LOOPBACKS)
@@ -31,7 +35,7 @@ def host(request: pytest.FixtureRequest) -> str:
     try:
         bind(Address(request.param, 0)).close()
     except OSError:
-        pytest.skip(f"this machine has no {request.param}")
+        pytest.skip(f"this host has no {request.param}")
     return str(request.param)
 
 
@@ -46,8 +50,8 @@ def address_of(sock: socket.socket) -> Address:
     return Address(*sock.getsockname()[:2])
 
 
-def closed(host: str) -> Address:
-    """An address at which there was somebody a moment ago."""
+def closed_address(host: str) -> Address:
+    """Return an address whose port has just been closed."""
     with bind(Address(host, 0)) as sock:
         return address_of(sock)
 
@@ -58,38 +62,40 @@ async def read(sock: socket.socket) -> error_queue.Errors:
     return error_queue.read(sock)
 
 
-# The socket.
+# Tests with a bare socket.
 
 
-async def test_a_refusal_quotes_what_was_sent(sock: socket.socket, host: str) -> None:
+async def test_port_unreachable_error_quotes_the_datagram(sock: socket.socket, host: str) -> None:
     datagram = os.urandom(300)
-    sock.sendto(datagram, closed(host))
+    sock.sendto(datagram, closed_address(host))
     refused, others = await read(sock)
     assert (refused, others) == ([datagram], {})
     assert error_queue.read(sock) == ([], {})
 
 
-async def test_of_a_large_datagram_it_quotes_the_beginning(sock: socket.socket, host: str) -> None:
+async def test_error_quotes_a_prefix_of_a_large_datagram(sock: socket.socket, host: str) -> None:
     datagram = os.urandom(1200)
-    sock.sendto(datagram, closed(host))
+    sock.sendto(datagram, closed_address(host))
     (quoted,), _ = await read(sock)
     assert datagram.startswith(quoted)
     assert len(quoted) >= 520
 
 
-async def test_reading_the_queue_lets_the_socket_rest(sock: socket.socket, host: str) -> None:
+async def test_socket_is_not_readable_after_draining_the_queue(
+    sock: socket.socket, host: str
+) -> None:
     for number in range(20):
         with suppress(ConnectionRefusedError):
-            sock.sendto(bytes([number]) * 50, closed(host))
+            sock.sendto(bytes([number]) * 50, closed_address(host))
     assert len((await read(sock)).refused) >= 10
     with trio.move_on_after(0.05) as waiting:
         await trio.lowlevel.wait_readable(sock)
-    assert waiting.cancelled_caught, "it would spin"
+    assert waiting.cancelled_caught, "a readable socket would make the event loop spin"
 
 
-async def test_a_socket_that_did_not_ask_hears_nothing(host: str) -> None:
+async def test_socket_without_error_queue_reports_no_errors(host: str) -> None:
     with bind(Address(host, 0)) as plain:
-        plain.sendto(b"x" * 50, closed(host))
+        plain.sendto(b"x" * 50, closed_address(host))
         await trio.sleep(0.01)
         assert error_queue.read(plain) == ([], {})
 
@@ -97,35 +103,35 @@ async def test_a_socket_that_did_not_ask_hears_nothing(host: str) -> None:
 def test_other_errors_are_counted_by_name() -> None:
     class Queue:
         def __init__(self) -> None:
-            self.left = [
+            self.remaining = [
                 (errno.EHOSTUNREACH, 2), (errno.EMSGSIZE, 1), (errno.ECONNREFUSED, 1),
                 (errno.ECONNREFUSED, 3), (99999, 2),
             ]  # fmt: skip
 
         def recvmsg(self, *_: int) -> tuple[bytes, list[tuple[int, int, bytes]], int, None]:
-            if not self.left:
+            if not self.remaining:
                 raise BlockingIOError
-            number, origin = self.left.pop(0)
+            number, origin = self.remaining.pop(0)
             data = error_queue.EXTENDED_ERROR.pack(number, origin, 3, 3, 0, 0)
-            cut = (socket.IPPROTO_IP, error_queue.IP_RECVERR, data[:7])
-            told = (socket.IPPROTO_IP, error_queue.IP_RECVERR, data)
-            return b"quoted", [cut, (socket.SOL_SOCKET, 29, b"a time stamp"), told], 0, None
+            truncated = (socket.IPPROTO_IP, error_queue.IP_RECVERR, data[:7])
+            valid = (socket.IPPROTO_IP, error_queue.IP_RECVERR, data)
+            return b"quoted", [truncated, (socket.SOL_SOCKET, 29, b"a timestamp"), valid], 0, None
 
     refused, others = error_queue.read(Queue())  # type: ignore[arg-type]
     assert refused == [b"quoted"]
     assert others == {"EHOSTUNREACH": 1, "EMSGSIZE": 1, "ECONNREFUSED": 1, "other": 1}
 
 
-def test_a_closed_socket_has_no_errors(sock: socket.socket) -> None:
+def test_closed_socket_reports_no_errors(sock: socket.socket) -> None:
     sock.close()
     assert error_queue.read(sock) == ([], {})
 
 
-# The node.
+# Tests with a node.
 
 
-class Watched:
-    """A real socket that notes what is sent, and how often it is read."""
+class RecordingSocket:
+    """Wraps a real socket to record the sent datagrams and count the reads."""
 
     def __init__(self, real: Any) -> None:
         self.real = real
@@ -149,14 +155,14 @@ def config(host: str, **settings: Any) -> Config:
     return Config(name="node", bind=bound, secret="between us", profile="local", **settings)
 
 
-def watched(node: Node) -> Watched:
-    sock = Watched(node._driver.sock)
+def record_socket(node: Node) -> RecordingSocket:
+    sock = RecordingSocket(node._driver.sock)
     node._driver.sock = sock
     return sock
 
 
-async def ghost(node: Node, host: str) -> None:
-    """A member that joins, and whose process then ends without a word."""
+async def join_and_crash(node: Node, host: str) -> None:
+    """Join a member to `node`, then close its socket as if its process had crashed."""
     with bind(Address(host, 0)) as sock:
         peer = Peer(
             name="ghost", address=address_of(sock), wall=lambda: 10**18,
@@ -177,62 +183,64 @@ async def ghost(node: Node, host: str) -> None:
                 peer.receive(datagram, Address(*source[:2]), 1)
 
 
-async def test_a_probe_to_a_closed_port_is_refused_with_exactly_our_datagram(host: str) -> None:
+async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagram(
+    host: str,
+) -> None:
     async with Node(config(host)) as node:
-        await ghost(node, host)
-        peer, sock = node._peer, watched(node)
+        await join_and_crash(node, host)
+        peer, sock = node._peer, record_socket(node)
         assert peer is not None
-        heard: list[tuple[bytes, float]] = []
-        told: list[tuple[int, str]] = []
+        received: list[tuple[bytes, float]] = []
+        probes: list[tuple[int, str]] = []
         refused, on_refused = peer.refused, peer._prober.refused
 
-        def note(quoted: bytes, now: int) -> None:
-            heard.append((quoted, perf_counter()))
+        def record_error(quoted: bytes, now: int) -> None:
+            received.append((quoted, perf_counter()))
             refused(quoted, now)
 
-        peer.refused = note  # type: ignore[method-assign]
+        peer.refused = record_error  # type: ignore[method-assign]
 
-        def hint(sequence: int, now: int) -> None:
+        def record_probe(sequence: int, now: int) -> None:
             target = peer._prober._find_pending(sequence)
-            told.append((sequence, target.target.name if target else ""))
+            probes.append((sequence, target.target.name if target else ""))
             on_refused(sequence, now)
 
-        peer._prober.refused = hint  # type: ignore[method-assign]
+        peer._prober.refused = record_probe  # type: ignore[method-assign]
         with trio.fail_after(10):
-            while not told:  # noqa: ASYNC110  # the kernel has no event for it
+            # There is no event to wait on, so poll.
+            while not probes:  # noqa: ASYNC110
                 await trio.sleep(0.002)
-        assert {target for _, target in told} == {"ghost"}
-        for quoted, at in heard:
-            took = at - sock.sent[quoted]  # a KeyError: it was not exactly what we sent
-            assert took < HEARD_MAX, f"it took {took:.3f} s"
+        assert {target for _, target in probes} == {"ghost"}
+        for quoted, at in received:
+            # A KeyError here means that the quoted bytes differ from the sent datagram.
+            latency = at - sock.sent[quoted]
+            assert latency < MAX_ERROR_LATENCY_SECONDS, f"it took {latency:.3f} s"
 
 
-async def test_refusals_make_no_busy_loop(host: str) -> None:
+async def test_icmp_errors_do_not_cause_a_busy_loop(host: str) -> None:
     async with Node(config(host)) as node:
-        sock = watched(node)
-        nobody = closed(host)
+        sock = record_socket(node)
+        closed_port = closed_address(host)
         for number in range(200):
-            node._driver.transmit(Transmit(b"%d" % number * 20, nobody))
+            node._driver.transmit(Transmit(b"%d" % number * 20, closed_port))
         await trio.sleep(0.05)
         before = sock.reads
         await trio.sleep(0.3)
         assert sock.reads - before < 30
 
 
-async def test_no_datagram_is_lost_to_the_refusal_of_another(
-    host: str, sock: socket.socket
-) -> None:
-    nobody = closed(host)
+async def test_icmp_error_does_not_drop_unrelated_datagrams(host: str, sock: socket.socket) -> None:
+    closed_port = closed_address(host)
     async with Node(config(host)) as node:
         for number in range(100):
-            node._driver.transmit(Transmit(b"lost", nobody))
+            node._driver.transmit(Transmit(b"lost", closed_port))
             node._driver.transmit(Transmit(b"%d" % number, address_of(sock)))
         arrived = [sock.recv(100) for _ in range(100)]
         assert arrived == [b"%d" % number for number in range(100)]
         assert node.statistics().undelivered == {}
         before = node.statistics().datagrams_received
         for number in range(100):
-            node._driver.transmit(Transmit(b"lost", nobody))
+            node._driver.transmit(Transmit(b"lost", closed_port))
             sock.sendto(b"%d" % number, node.address)
             if number % 10 == 0:
                 await trio.sleep(0.001)
@@ -242,19 +250,17 @@ async def test_no_datagram_is_lost_to_the_refusal_of_another(
 
 
 @pytest.fixture
-def long_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let no drain end because the machine is busy."""
+def unlimited_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lift the time limit of a drain, so that a busy host cannot cut it short."""
     monkeypatch.setattr("coterie.node.driver.TURN_NS", 60_000_000_000)
 
 
-@pytest.mark.usefixtures("long_turns")
-async def test_one_drain_takes_the_errors_and_the_datagrams_behind_them(
-    host: str, sock: socket.socket
-) -> None:
+@pytest.mark.usefixtures("unlimited_drain")
+async def test_single_drain_reads_both_errors_and_datagrams(host: str, sock: socket.socket) -> None:
     async with Node(config(host)) as node:
-        nobody, before = closed(host), node.statistics()
+        closed_port, before = closed_address(host), node.statistics()
         for number in range(10):
-            node._driver.transmit(Transmit(b"%d" % number * 50, nobody))
+            node._driver.transmit(Transmit(b"%d" % number * 50, closed_port))
             sock.sendto(b"x", node.address)
         assert node._driver.drain()
         after = node.statistics()
@@ -262,57 +268,60 @@ async def test_one_drain_takes_the_errors_and_the_datagrams_behind_them(
         assert after.dropped["refusal unknown"] == 10
 
 
-@pytest.mark.usefixtures("long_turns")
-async def test_an_error_that_makes_no_call_fail_is_heard_too(host: str) -> None:
+@pytest.mark.usefixtures("unlimited_drain")
+async def test_queued_error_is_read_even_if_no_socket_call_fails(host: str) -> None:
     async with Node(config(host)) as node:
         real: Any = node._driver.sock
-        node._driver.transmit(Transmit(b"x" * 50, closed(host)))
+        node._driver.transmit(Transmit(b"x" * 50, closed_address(host)))
         assert real.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED
         assert node._driver.drain()
         assert node.statistics().dropped == {"refusal unknown": 1}
 
 
 @pytest.mark.parametrize("name", ["ENETUNREACH", "EHOSTUNREACH", "EPERM", "EMSGSIZE", "ENOBUFS"])
-async def test_what_cannot_be_sent_is_counted_and_lost(name: str) -> None:
-    class Broken(Watched):
+async def test_unsendable_datagram_is_counted_and_dropped(name: str) -> None:
+    class Broken(RecordingSocket):
         def sendto(self, data: bytes, address: tuple[str, int], /) -> int:
-            tries.append(data)
+            attempts.append(data)
             raise OSError(getattr(errno, name), name)
 
-    tries: list[bytes] = []
+    attempts: list[bytes] = []
     async with Node(config("127.0.0.1")) as node:
-        whole = node._driver.sock
-        node._driver.sock = Broken(whole)
-        node._driver.transmit(Transmit(b"x", closed("127.0.0.1")))
-        assert tries == [b"x", b"x"], "the error may have been about another datagram"
+        # The first error may belong to an earlier datagram, so the driver retries.
+        original = node._driver.sock
+        node._driver.sock = Broken(original)
+        node._driver.transmit(Transmit(b"x", closed_address("127.0.0.1")))
+        assert attempts == [b"x", b"x"], "the send must be retried once"
         assert node.statistics().undelivered == {name: 1}
-        node._driver.sock = whole
+        node._driver.sock = original
         node.counter("visits").increment()
         await node.sync(acks=1, timeout=1.0)
 
 
-async def test_a_full_send_buffer_is_not_tried_twice() -> None:
-    class Full(Watched):
+async def test_send_is_not_retried_when_the_buffer_is_full() -> None:
+    class Full(RecordingSocket):
         def sendto(self, data: bytes, address: tuple[str, int], /) -> int:
-            tries.append(data)
+            attempts.append(data)
             raise BlockingIOError(errno.EAGAIN, "full")
 
-    tries: list[bytes] = []
+    attempts: list[bytes] = []
     async with Node(config("127.0.0.1")) as node:
-        whole, node._driver.sock = node._driver.sock, Full(node._driver.sock)
-        node._driver.transmit(Transmit(b"x", closed("127.0.0.1")))
-        node._driver.sock = whole
-        assert tries == [b"x"]
+        original, node._driver.sock = node._driver.sock, Full(node._driver.sock)
+        node._driver.transmit(Transmit(b"x", closed_address("127.0.0.1")))
+        node._driver.sock = original
+        assert attempts == [b"x"]
         assert node.statistics().undelivered == {"EAGAIN": 1}
 
 
-async def test_what_a_refusal_led_to_is_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is heard while something else is sent, when the effects of before are being performed."""
+async def test_effects_caused_by_an_icmp_error_are_performed_immediately(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """An ICMP error can surface during a send, and add effects while earlier ones are performed."""
     sent: list[Transmit] = []
     async with Node(config("127.0.0.1")) as node:
         peer = node._peer
         assert peer is not None
-        more = Transmit(b"more", closed("127.0.0.1"))
+        more = Transmit(b"more", closed_address("127.0.0.1"))
         lists: Iterator[list[Any]] = iter([[Transmit(b"first", more.destination)], [more], []])
         transmit: Callable[[Transmit], None] = sent.append
         with monkeypatch.context() as patch:

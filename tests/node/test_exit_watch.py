@@ -1,4 +1,4 @@
-"""Pipes: processes of a group notice when others are killed."""
+"""Tests for detecting killed processes of a local group through named pipes."""
 
 from __future__ import annotations
 
@@ -9,123 +9,126 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from coterie.node.local_group import exit_watch as module
-from coterie.node.local_group.exit_watch import Pipes
+from coterie.node.local_group import exit_watch
+from coterie.node.local_group.exit_watch import ExitWatcher
 
 
 @pytest.fixture
 def process(tmp_path):
-    """Makes the pipes of further processes, which this one holds. `forsake` is what the system does
-    when a process is killed.
+    """A factory for the exit watchers of simulated processes.
+
+    Calling `close_descriptors` on a watcher has the same effect as killing its process.
     """
-    folders = [tmp_path / "a", tmp_path / "b"]
-    for folder in folders:
-        folder.mkdir()
+    directories = [tmp_path / "a", tmp_path / "b"]
+    for directory in directories:
+        directory.mkdir()
 
     def process(replica):
-        pipes = Pipes(lambda: folders)
-        pipes.hold(replica)
-        return pipes
+        watcher = ExitWatcher(lambda: directories)
+        watcher.create_pipes(replica)
+        return watcher
 
-    process.files = lambda: sorted(path.name for folder in folders for path in folder.iterdir())
+    process.files = lambda: sorted(
+        path.name for directory in directories for path in directory.iterdir()
+    )
     return process
 
 
 @asynccontextmanager
-async def told(pipes):
-    """What a process is told of others, while it runs."""
-    ended = []
+async def watching(watcher):
+    """Run `watcher`, and yield the list of exits that it reports."""
+    exits = []
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(pipes.run, ended.append)
+        nursery.start_soon(watcher.run, exits.append)
         await wait_all_tasks_blocked()
-        yield ended
+        yield exits
         nursery.cancel_scope.cancel()
-    pipes.close()
+    watcher.close()
 
 
 @contextmanager
 def forked():
-    """A forked child, which does nothing until the block ends."""
-    (begun, begin), (over, end) = os.pipe(), os.pipe()
+    """Fork a child that stays idle until the block exits."""
+    (started_r, started_w), (stop_r, stop_w) = os.pipe(), os.pipe()
     child = os.fork()
     if not child:
-        os.close(end)
-        os.write(begin, b"!")
-        os.read(over, 1)
+        os.close(stop_w)
+        os.write(started_w, b"!")
+        os.read(stop_r, 1)
         os._exit(0)
     try:
-        os.read(begun, 1)
+        os.read(started_r, 1)
         yield
     finally:
-        for file in (begun, begin, over, end):
-            os.close(file)
+        for fd in (started_r, started_w, stop_r, stop_w):
+            os.close(fd)
         os.waitpid(child, 0)
 
 
-async def test_a_process_that_was_killed_is_told_once_and_one_that_ended_in_order_never(process):
+async def test_killed_process_is_reported_once_and_graceful_exit_is_not(process):
     before, me = process("before"), process("me")
-    async with told(me) as ended:
-        after, orderly = process("after"), process("orderly")
-        me.look()
+    async with watching(me) as exits:
+        after, graceful = process("after"), process("orderly")
+        me.rescan()
         await wait_all_tasks_blocked()
-        for pipes in (before, after):
-            pipes.forsake()
+        for watcher in (before, after):
+            watcher.close_descriptors()
             await wait_all_tasks_blocked()
-        orderly.close()
+        graceful.close()
         await wait_all_tasks_blocked()
-        assert ended == ["before", "after"]
+        assert exits == ["before", "after"]
 
 
-async def test_a_forked_child_does_not_keep_its_parent_alive(process):
+async def test_forked_child_does_not_mask_the_exit_of_its_parent(process):
     parent, me = process("parent"), process("me")
-    async with told(me) as ended:
+    async with watching(me) as exits:
         with forked():
-            parent.forsake()
+            parent.close_descriptors()
             await wait_all_tasks_blocked()
-            assert ended == ["parent"]
+            assert exits == ["parent"]
 
 
-async def test_of_many_processes_each_watches_those_that_follow_it(process, monkeypatch):
-    monkeypatch.setattr(module, "WATCHED_MAX", 2)
+async def test_process_in_a_large_group_watches_only_its_successors(process, monkeypatch):
+    monkeypatch.setattr(exit_watch, "MAX_WATCHED_PROCESSES", 2)
     others = {name: process(name) for name in "acde"}
     me = process("b")
-    async with told(me) as ended:
+    async with watching(me) as exits:
         for name in "aecd":
-            others[name].forsake()
+            others[name].close_descriptors()
             await wait_all_tasks_blocked()
-        # "e" was not among the next two, nor was "a" before the others had ended.
-        assert ended == ["c", "d"]
+        # "e" and "a" were not among the two watched successors when they were killed.
+        assert exits == ["c", "d"]
 
 
-async def test_what_killed_processes_left_is_removed_by_the_next_one(process):
-    process("killed").forsake()
+async def test_stale_pipes_are_removed_by_the_next_process(process):
+    process("killed").close_descriptors()
     assert process.files() == ["runs-killed"] * 2
     process("next").close()
     assert process.files() == []
 
 
-async def test_pipes_that_were_deleted_are_made_again(process):
+async def test_deleted_pipes_are_recreated(process):
     me, other = process("me"), process("other")
-    async with told(me) as ended:
+    async with watching(me) as exits:
         for path in list(other._held.values()):
             path.unlink()
-        me.look()
-        other.hold("other")
-        me.look()
+        me.rescan()
+        other.create_pipes("other")
+        me.rescan()
         await wait_all_tasks_blocked()
-        assert ended == []
-        other.forsake()
+        assert exits == []
+        other.close_descriptors()
         await wait_all_tasks_blocked()
-        assert ended == ["other"]
+        assert exits == ["other"]
 
 
-async def test_without_pipes_nothing_is_told(process, monkeypatch):
-    def refuse(*_):
+async def test_no_exit_is_reported_without_named_pipe_support(process, monkeypatch):
+    def fail(*_):
         raise PermissionError
 
-    monkeypatch.setattr(os, "mkfifo", refuse)
+    monkeypatch.setattr(os, "mkfifo", fail)
     me, other = process("me"), process("other")
-    async with told(me) as ended:
-        other.forsake()
+    async with watching(me) as exits:
+        other.close_descriptors()
         await wait_all_tasks_blocked()
-        assert ended == []
+        assert exits == []

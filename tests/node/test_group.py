@@ -1,4 +1,4 @@
-"""Processes of one application on one machine, which find each other: `Config.local`."""
+"""Tests for local groups (`Config.local`), in which processes on one host discover each other."""
 
 from __future__ import annotations
 
@@ -15,20 +15,19 @@ import trio
 from coterie.gossip import Timing
 from coterie.node import BlockingNode, Config, Node, StartError
 from coterie.node.durations import NS
-from coterie.node.local_group import shared_data_dir as parts_module
-from coterie.node.local_group import slots as places
-from coterie.node.local_group.runtime_dirs import folder_name, group_folders
-from coterie.node.local_group.slots import Places
+from coterie.node.local_group import shared_data_dir, slots
+from coterie.node.local_group.runtime_dirs import directory_name, group_directories
+from coterie.node.local_group.slots import Slots
 from tests.node import test_node
 from tests.node.threaded.test_forks import in_child
 from tests.node.waiting import until
-from tests.node.workers import FORKS, Worker, clean_up, meet
+from tests.node.workers import FORK_SERVER, Worker, clean_up, wait_for_full_membership
 
 
 @pytest.fixture(scope="module")
 def forks():
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen([sys.executable, "-c", FORKS], **pipes) as process:
+    with subprocess.Popen([sys.executable, "-c", FORK_SERVER], **pipes) as process:
         yield process
 
 
@@ -44,31 +43,31 @@ def start(application, forks):
         yield start
 
 
-def parts(directory):
+def subdirectories(directory):
     return sorted(path.name for path in directory.iterdir() if path.is_dir())
 
 
-def test_the_first_process_is_killed_and_started_again(start):
+def test_group_survives_kill_and_restart_of_its_first_process(start):
     workers = [start() for _ in range(3)]
-    meet(workers)
+    wait_for_full_membership(workers)
     names = {worker.name: worker for worker in workers}
     assert len(names) == 3
     first = names[min(names)]
     workers.remove(first)
     first.kill()
     workers.append(start())
-    meet(workers)
-    assert {worker.name for worker in workers} == set(names), "it got the free place"
+    wait_for_full_membership(workers)
+    assert {worker.name for worker in workers} == set(names), "the free slot must be reused"
 
 
 @pytest.mark.slow
-def test_eight_processes_start_at_once(start):
+def test_eight_processes_start_concurrently(start):
     workers = [start() for _ in range(8)]
-    meet(workers)
+    wait_for_full_membership(workers)
     assert len({worker.name for worker in workers}) == 8
 
 
-def test_the_last_process_hears_from_the_system_that_the_others_were_killed(application, start):
+def test_survivor_detects_killed_processes_before_the_suspicion_timeout(application, start):
     with BlockingNode(Config.local(application)) as node:
         workers = [start() for _ in range(3)]
         until(lambda: all(len(worker.alive) == 4 for worker in workers), 90)
@@ -82,30 +81,30 @@ def test_the_last_process_hears_from_the_system_that_the_others_were_killed(appl
             assert case["began_ago"] - case["ended_ago"] < Timing.local().suspicion_min / NS
 
 
-def test_the_environment_of_a_process_does_not_matter(start, tmp_path):
+def test_processes_with_different_environments_discover_each_other(start, tmp_path):
     bare = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
     login = bare | {"HOME": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path)}
     elsewhere = bare | {"TMPDIR": str(tmp_path)}
-    meet([start(env=bare), start(env=login), start(env=elsewhere)])
+    wait_for_full_membership([start(env=bare), start(env=login), start(env=elsewhere)])
     (secret,) = tmp_path.rglob("secret")
     assert secret.stat().st_mode & 0o777 == 0o600
 
 
-def test_data_outlives_all_processes(start, tmp_path):
+def test_data_survives_a_restart_of_all_processes(start, tmp_path):
     workers = [start(data_dir=str(tmp_path)) for _ in range(2)]
-    meet(workers)
+    wait_for_full_membership(workers)
     for worker in workers:
         worker.ask("write")
     for worker in workers:
         worker.kill()
     workers = [start(data_dir=str(tmp_path)) for _ in range(2)]
     until(lambda: all(worker.writes == 2 for worker in workers))
-    assert parts(tmp_path) == ["1", "2"]
+    assert subdirectories(tmp_path) == ["1", "2"]
 
 
-def test_what_only_an_unused_part_holds_is_brought_in(start, tmp_path):
+def test_data_is_recovered_from_an_orphaned_subdirectory(start, tmp_path):
     workers = [start(data_dir=str(tmp_path)) for _ in range(2)]
-    meet(workers)
+    wait_for_full_membership(workers)
     first, last = sorted(workers, key=lambda worker: worker.name)
     first.kill()
     last.ask("write")
@@ -115,7 +114,7 @@ def test_what_only_an_unused_part_holds_is_brought_in(start, tmp_path):
     until(lambda: alone.writes == 1)
 
 
-def test_the_data_of_a_node_without_an_application_is_brought_in(start, tmp_path):
+def test_data_of_a_standalone_node_is_recovered(start, tmp_path):
     async def write():
         async with Node(test_node.config("alone", data_dir=tmp_path)) as node:
             node.counter("writes").increment()
@@ -145,7 +144,7 @@ trio.run(main, True)
 """
 
 
-def test_forked_processes_have_places_of_their_own(application, tmp_path):
+def test_forked_processes_get_separate_slots(application, tmp_path):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     command = [sys.executable, "-c", FORK, application, str(tmp_path)]
     with subprocess.Popen(command, start_new_session=True, **pipes) as parent:
@@ -154,53 +153,55 @@ def test_forked_processes_have_places_of_their_own(application, tmp_path):
             assert len(names) == 2
             parent.kill()
             parent.wait()
-            group = Places(application)
+            group = Slots(application)
 
             async def free():
-                async with group.gate():
+                async with group.startup_lock():
                     return [number for number in (1, 2) if group.lock(str(number))]
 
-            until(lambda: len(trio.run(free)) == 1)  # that of the parent, whose child still runs
+            # The parent's slot becomes free, even though its child is still running.
+            until(lambda: len(trio.run(free)) == 1)
             group.close()
         finally:
             os.killpg(parent.pid, signal.SIGKILL)
 
 
-def test_a_child_of_a_process_with_a_node_gets_a_place_too(application, tmp_path):
+def test_child_that_rejoins_after_fork_gets_its_own_slot(application, tmp_path):
     with BlockingNode(Config.local(application, data_dir=tmp_path), after_fork="rejoin") as node:
         names = [node.name, f"{node.name}-2"]
         assert in_child(lambda: [member.name for member in node.members()][-1]) == repr(names[1])
-    assert parts(tmp_path) == ["1", "2"]
+    assert subdirectories(tmp_path) == ["1", "2"]
 
 
-# Within one process, where a node has a place as well.
+# Tests with several nodes in one process. Each node takes its own slot.
 
 
 def local(application, name, **settings):
     return Config.local(application, name=name, **settings)
 
 
-async def all_meet(*nodes):
+async def wait_until_joined(*nodes):
     await test_node.until(lambda: all(test_node.states(n) == ["alive"] * len(nodes) for n in nodes))
 
 
-async def test_newcomers_find_those_that_run_after_the_folder_was_deleted(application):
+async def test_new_nodes_join_after_the_runtime_directory_was_deleted(application):
     async with Node(local(application, "a")) as a, Node(local(application, "b")) as b:
-        await all_meet(a, b)
-        clean_up(application)  # the next one makes another secret before these two notice it
+        await wait_until_joined(a, b)
+        # The next node generates a new secret before `a` and `b` notice the deletion.
+        clean_up(application)
         async with Node(local(application, "c")) as c:
             assert c.config.secret != a.config.secret
-            await all_meet(a, b, c)
+            await wait_until_joined(a, b, c)
             async with Node(local(application, "d")) as d:
-                await all_meet(a, b, c, d)
-                assert d.config.secret == a.config.secret, "the older one"
+                await wait_until_joined(a, b, c, d)
+                assert d.config.secret == a.config.secret, "the older secret must win"
 
 
-async def test_two_applications_are_two_clusters(application):
+async def test_two_applications_form_separate_clusters(application):
     other = f"{application}2"
     async with Node(local(application, "a")) as a, Node(local(other, "x")) as x:
         async with Node(local(application, "b")) as b:
-            await all_meet(a, b)
+            await wait_until_joined(a, b)
         assert a.config.secret != x.config.secret
         await x.join([str(a.address)])
         await test_node.until(lambda: a.statistics().dropped)
@@ -208,7 +209,7 @@ async def test_two_applications_are_two_clusters(application):
     clean_up(other)
 
 
-async def test_an_agent_joins_by_the_name_of_the_application(application):
+async def test_agent_joins_by_application_name(application):
     command = [sys.executable, "-m", "coterie", "agent", "--http", "127.0.0.1:0"]
     async with Node(Config.local(application)) as node:
         with subprocess.Popen([*command, "--application", application]) as agent:  # noqa: ASYNC220
@@ -217,65 +218,69 @@ async def test_an_agent_joins_by_the_name_of_the_application(application):
             await test_node.until(lambda: test_node.states(node) == ["alive", "left"])
 
 
-async def test_only_a_loss_that_others_could_prevent_is_a_warning(application, caplog):
+async def test_data_loss_warning_is_suppressed_for_the_last_process_of_a_group(application, caplog):
     async with Node(Config.local(application)) as first:
         first.counter("writes").increment()
-    assert not caplog.records, "the last process of an application ended"
+    assert not caplog.records, "the last process of an application must exit quietly"
     async with Node(test_node.config("alone")) as node:
         node.counter("writes").increment()
     assert "no other member holds all" in caplog.text
 
 
-async def test_a_node_that_ended_starts_again_in_its_place(application):
+async def test_restarted_node_reuses_its_slot_and_identity(application):
     node = Node(Config.local(application))
     async with node, Node(Config.local(application)) as second:
         names, ids = (node.name, second.name), (node.id, second.id)
         assert names[1] == f"{names[0]}-2"
         assert ids[0] != ids[1]
     async with node:
-        assert (node.name, node.id) == (names[0], ids[0]), "the same member to all others"
-        assert node.readiness.ready, "no other runs, so there is none to wait for"
+        assert (node.name, node.id) == (names[0], ids[0]), "the identity must not change"
+        assert node.readiness.ready, "there is no other process to wait for"
 
 
-async def test_a_folder_that_is_there_under_two_names_is_one(application, monkeypatch, tmp_path):
-    folders = [tmp_path / "a" / "group", tmp_path / "b" / "group"]
+async def test_directory_with_two_paths_is_used_once(application, monkeypatch, tmp_path):
+    directories = [tmp_path / "a" / "group", tmp_path / "b" / "group"]
     (tmp_path / "a").mkdir()
     (tmp_path / "b").symlink_to(tmp_path / "a")
-    monkeypatch.setattr(places, "group_folders", lambda _: folders)
-    monkeypatch.setattr(places, "make_private", lambda path: path.mkdir(exist_ok=True))
+    monkeypatch.setattr(slots, "group_directories", lambda _: directories)
+    monkeypatch.setattr(slots, "make_private", lambda path: path.mkdir(exist_ok=True))
     with trio.fail_after(10):
         async with Node(local(application, "a")) as a, Node(local(application, "b")) as b:
-            await all_meet(a, b)
-    assert {path.name for path in folders[0].iterdir()} == {"gate", "secret", "1", "2"}
+            await wait_until_joined(a, b)
+    assert {path.name for path in directories[0].iterdir()} == {"gate", "secret", "1", "2"}
 
 
-async def test_a_process_that_is_stopped_as_it_starts_does_not_stop_others(application):
+async def test_stuck_startup_lock_does_not_block_other_processes(application):
     async with Node(local(application, "a")) as a:
-        gates = [folder / "gate" for folder in group_folders(application) if folder.exists()]
+        startup_locks = [
+            directory / "gate" for directory in group_directories(application) if directory.exists()
+        ]
         with ExitStack() as stack:
-            for gate in gates:
-                fcntl.flock(stack.enter_context(gate.open("ab")), fcntl.LOCK_EX)
+            for startup_lock in startup_locks:
+                fcntl.flock(stack.enter_context(startup_lock.open("ab")), fcntl.LOCK_EX)
             with trio.fail_after(10):
                 async with Node(local(application, "b")) as b:
-                    await all_meet(a, b)
+                    await wait_until_joined(a, b)
 
 
 @pytest.mark.parametrize("content", [b"", b"WuJXyg0o2cYRq"])
-async def test_half_a_secret_is_made_again(application, content):
+async def test_incomplete_secret_is_regenerated(application, content):
     async with Node(local(application, "a")):
         pass
-    files = [folder / "secret" for folder in group_folders(application) if folder.exists()]
+    files = [
+        directory / "secret" for directory in group_directories(application) if directory.exists()
+    ]
     for file in files:
         file.write_bytes(content)
     async with Node(local(application, "a")) as a, Node(local(application, "b")) as b:
-        await all_meet(a, b)
+        await wait_until_joined(a, b)
         assert {file.read_bytes().strip() for file in files} == {a.config.secret}
 
 
-async def test_a_process_with_its_own_directory_finds_its_data_in_any_place(
+async def test_node_with_private_data_dir_recovers_its_data_in_a_different_slot(
     application, monkeypatch, tmp_path
 ):
-    monkeypatch.setattr(parts_module, "SETTLED", 0)
+    monkeypatch.setattr(shared_data_dir, "FIRST_SCAN_DELAY_SECONDS", 0)
     mine = local(application, "mine", data_dir=tmp_path / "mine")
     async with Node(mine) as node:
         node.counter("writes").increment()
@@ -289,7 +294,7 @@ async def test_a_process_with_its_own_directory_finds_its_data_in_any_place(
         await test_node.until(lambda: sum(counter.rights for counter in seats) == 60, 60)
 
 
-async def test_a_process_with_its_own_directory_has_its_data_at_once(application, tmp_path):
+async def test_node_with_private_data_dir_prefers_its_previous_slot(application, tmp_path):
     first, second = (local(application, each, data_dir=tmp_path / each) for each in ("a", "b"))
     async with Node(first), Node(second) as node:
         node.counter("writes").increment()
@@ -298,17 +303,18 @@ async def test_a_process_with_its_own_directory_has_its_data_at_once(application
         assert node.counter("writes").value == 1
 
 
-async def test_a_folder_of_another_user_is_refused(application, monkeypatch):
+async def test_runtime_directory_of_another_user_is_rejected(application, monkeypatch):
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
-    monkeypatch.setattr(os, "geteuid", lambda: 987654)  # what is made now belongs to another one
-    with pytest.raises(StartError, match="is not a folder of this user"):
+    # With a fake user ID, new directories appear to belong to another user.
+    monkeypatch.setattr(os, "geteuid", lambda: 987654)
+    with pytest.raises(StartError, match="is not a directory owned by this user"):
         async with Node(local(application, "a")):
             pass
-    for folder in group_folders(application):
-        folder.parent.rmdir()
+    for directory in group_directories(application):
+        directory.parent.rmdir()
 
 
-def test_each_application_has_a_folder_of_its_own():
+def test_directory_names_are_unique_and_safe():
     names = [
         "shop",
         "Shop",
@@ -322,9 +328,12 @@ def test_each_application_has_a_folder_of_its_own():
         "x" * 200,
         "x" * 201,
     ]
-    names += ["店", "商店", "é", "e\u0301", "\udcff", "a\0", folder_name("Shop")]
-    folders = [folder_name(name) for name in names]
-    assert folders[0] == "shop"
-    assert len({folder.casefold() for folder in folders}) == len(names)
-    assert all(folder.isascii() and len(folder) < 64 and "/" not in folder for folder in folders)
-    assert not {".", ".."} & set(folders)
+    names += ["店", "商店", "é", "e\u0301", "\udcff", "a\0", directory_name("Shop")]
+    directories = [directory_name(name) for name in names]
+    assert directories[0] == "shop"
+    assert len({directory.casefold() for directory in directories}) == len(names)
+    assert all(
+        directory.isascii() and len(directory) < 64 and "/" not in directory
+        for directory in directories
+    )
+    assert not {".", ".."} & set(directories)

@@ -1,4 +1,6 @@
-"""Join names: looked up for ever, all addresses of all of them, and no name is fatal."""
+"""Tests for seed resolution: names are re-resolved, all addresses are used, and errors are not
+fatal.
+"""
 
 from __future__ import annotations
 
@@ -13,28 +15,27 @@ from typing import Any
 import pytest
 import trio
 
-from coterie.gossip import Address
-from coterie.gossip import readiness as admission
+from coterie.gossip import Address, readiness
 from coterie.gossip.timing import SECOND
 from coterie.node import Config, Node, SyncTimeout
 from coterie.node.errors import ConfigError
 from coterie.node.network import seeds, udp
-from coterie.node.network.addresses import JOIN_MAX
+from coterie.node.network.addresses import MAX_JOIN_ADDRESSES
 from coterie.node.network.seeds import Seeds
 from coterie.node.network.udp import bind, is_local, is_number
 
 
 class Resolver(trio.abc.HostnameResolver):
-    """Answers what the test wrote into `names`; an exception is raised, None is never answered."""
+    """A fake resolver that answers from `names`. It raises exceptions, and hangs on None."""
 
     def __init__(self) -> None:
         self.names: dict[str, Any] = {}
-        self.asked: list[str] = []
+        self.queries: list[str] = []
 
     async def getaddrinfo(self, host: bytes | None, port: Any, *_: Any, **__: Any) -> list[Any]:
         await trio.lowlevel.checkpoint()
         name = (host or b"").decode()
-        self.asked.append(name)
+        self.queries.append(name)
         answer = self.names.get(name, socket.gaierror(socket.EAI_NONAME, f"no {name}"))
         if answer is None:
             await trio.sleep_forever()
@@ -44,7 +45,7 @@ class Resolver(trio.abc.HostnameResolver):
         return [(families[":" in ip], socket.SOCK_DGRAM, 17, "", (ip, port)) for ip in answer]
 
     async def getnameinfo(self, *_: object) -> tuple[str, str]:
-        raise AssertionError("nobody asks for names")
+        raise AssertionError("unexpected reverse lookup")
 
 
 @pytest.fixture
@@ -54,38 +55,38 @@ async def resolver() -> Resolver:
     return resolver
 
 
-def anybody(_: Address) -> bool:
+def accept_all(_: Address) -> bool:
     return True
 
 
-def at(*hosts: str, port: int = 7847) -> list[Address]:
+def addresses_of(*hosts: str, port: int = 7847) -> list[Address]:
     return [Address(host, port) for host in hosts]
 
 
-async def test_every_address_of_every_name_is_found(resolver: Resolver) -> None:
+async def test_all_addresses_of_all_names_are_returned(resolver: Resolver) -> None:
     resolver.names = {"a.test": ["10.0.0.1", "fd00::1", "10.0.0.2"], "b.test": ["10.0.0.2"]}
-    places = Seeds(["a.test", "10.0.0.9:1", "b.test", "b.test:2"], anybody)
-    found = await places.look_up()
+    seed_list = Seeds(["a.test", "10.0.0.9:1", "b.test", "b.test:2"], accept_all)
+    found = await seed_list.look_up()
     assert found.gone == []
     assert found.addresses == [
-        *at("10.0.0.1", "fd00::1", "10.0.0.2"), *at("10.0.0.9", port=1), *at("10.0.0.2", port=2),
+        *addresses_of("10.0.0.1", "fd00::1", "10.0.0.2"), *addresses_of("10.0.0.9", port=1), *addresses_of("10.0.0.2", port=2),
     ]  # fmt: skip
-    assert places._failing
-    assert not places.unheard
+    assert seed_list._errors
+    assert not seed_list.unheard
 
 
-async def test_what_a_name_no_longer_has_is_gone_unless_another_has_it(resolver: Resolver) -> None:
+async def test_address_is_gone_only_when_no_seed_resolves_to_it(resolver: Resolver) -> None:
     resolver.names = {"a.test": ["10.0.0.1", "10.0.0.2", "10.0.0.3"], "b.test": ["10.0.0.2"]}
-    places = Seeds(["a.test", "b.test", "10.0.0.3"], anybody)
-    await places.look_up()
+    seed_list = Seeds(["a.test", "b.test", "10.0.0.3"], accept_all)
+    await seed_list.look_up()
     resolver.names["a.test"] = ["10.0.0.4"]
-    found = await places.look_up()
-    assert found.addresses == at("10.0.0.4", "10.0.0.2", "10.0.0.3")
-    assert found.gone == at("10.0.0.1")
+    found = await seed_list.look_up()
+    assert found.addresses == addresses_of("10.0.0.4", "10.0.0.2", "10.0.0.3")
+    assert found.gone == addresses_of("10.0.0.1")
 
 
 @pytest.mark.parametrize(
-    "trouble",
+    "error",
     [
         socket.gaierror(socket.EAI_NONAME, "no such host"),
         socket.gaierror(socket.EAI_AGAIN, "try again"),
@@ -94,71 +95,71 @@ async def test_what_a_name_no_longer_has_is_gone_unless_another_has_it(resolver:
     ],
     ids=repr,
 )
-async def test_a_failing_name_is_logged_once_keeps_what_it_had_and_is_not_fatal(
-    resolver: Resolver, trouble: Exception, caplog: pytest.LogCaptureFixture
+async def test_failing_name_is_logged_once_and_keeps_its_last_addresses(
+    resolver: Resolver, error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
-    places = Seeds(["bad.test", "good.test"], anybody)
-    resolver.names = {"bad.test": trouble, "good.test": ["10.0.0.1"]}
+    seed_list = Seeds(["bad.test", "good.test"], accept_all)
+    resolver.names = {"bad.test": error, "good.test": ["10.0.0.1"]}
     for _ in range(5):
-        assert (await places.look_up()).addresses == at("10.0.0.1")
-    assert places.unheard
+        assert (await seed_list.look_up()).addresses == addresses_of("10.0.0.1")
+    assert seed_list.unheard
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
-    assert "bad.test cannot be resolved and is tried again" in caplog.text
+    assert "cannot resolve bad.test, will retry" in caplog.text
     resolver.names["bad.test"] = ["10.0.0.2"]
-    assert (await places.look_up()).addresses == at("10.0.0.2", "10.0.0.1")
-    assert not places.unheard
-    resolver.names["bad.test"] = trouble
+    assert (await seed_list.look_up()).addresses == addresses_of("10.0.0.2", "10.0.0.1")
+    assert not seed_list.unheard
+    resolver.names["bad.test"] = error
     for _ in range(5):
-        assert await places.look_up() == (at("10.0.0.2", "10.0.0.1"), [])
+        assert await seed_list.look_up() == (addresses_of("10.0.0.2", "10.0.0.1"), [])
     assert len(caplog.records) == 2
 
 
-async def test_a_resolver_that_does_not_answer_holds_up_nobody(
+async def test_hanging_lookup_does_not_block_other_names(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(seeds, "PATIENCE", 0.05)
+    monkeypatch.setattr(seeds, "STARTUP_TIMEOUT_SECONDS", 0.05)
     resolver.names = {"mute.test": None, "mute2.test": None, "good.test": ["10.0.0.1"]}
     with trio.fail_after(2):
-        found = await Seeds(["mute.test", "mute2.test", "good.test"], anybody).look_up()
-    assert found.addresses == at("10.0.0.1")
+        found = await Seeds(["mute.test", "mute2.test", "good.test"], accept_all).look_up()
+    assert found.addresses == addresses_of("10.0.0.1")
     assert "no answer within" in caplog.text
 
 
-async def test_one_name_has_a_bounded_number_of_addresses(resolver: Resolver) -> None:
+async def test_addresses_per_name_are_capped(resolver: Resolver) -> None:
     resolver.names = {"all.test": [f"10.0.{i >> 8}.{i & 255}" for i in range(1000)]}
-    found = await Seeds(["all.test"], anybody).look_up()
-    assert len(found.addresses) == seeds.ADDRESSES_MAX
+    found = await Seeds(["all.test"], accept_all).look_up()
+    assert len(found.addresses) == seeds.MAX_ADDRESSES_PER_NAME
 
 
-async def test_without_names_nothing_is_looked_up_again() -> None:
-    places = Seeds(["10.0.0.1", "[fd00::1]:5"], anybody)
-    assert not places._failing
+async def test_refresh_returns_immediately_without_names() -> None:
+    seed_list = Seeds(["10.0.0.1", "[fd00::1]:5"], accept_all)
+    assert not seed_list._errors
     with trio.fail_after(1):
-        await places.look_on(lambda: True, lambda _: None)
+        await seed_list.look_on(lambda: True, lambda _: None)
 
 
-async def test_an_answer_after_the_start_is_used_when_it_comes(
+async def test_late_dns_response_is_used_when_it_arrives(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(seeds, "PATIENCE", 0.05)
-    monkeypatch.setattr(seeds, "LOOK_UP_ALONE", 0.05)
+    monkeypatch.setattr(seeds, "STARTUP_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(seeds, "REFRESH_INTERVAL_ALONE_SECONDS", 0.05)
     servers = NameServers(monkeypatch)
-    places = Seeds(["late.test", "mute.test"], anybody)
-    assert (await places.look_up()).addresses == []
+    seed_list = Seeds(["late.test", "mute.test"], accept_all)
+    assert (await seed_list.look_up()).addresses == []
     reported: list[seeds.Found] = []
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(places.look_on, lambda: True, reported.append)
-        await until(lambda: sorted(servers.asked) == ["late.test", "mute.test"])
+        nursery.start_soon(seed_list.look_on, lambda: True, reported.append)
+        await until(lambda: sorted(servers.queries) == ["late.test", "mute.test"])
         servers.answer("late.test", "10.0.0.1")
         await until(lambda: reported)
-        await until(lambda: servers.asked.count("late.test") > 2)
+        await until(lambda: servers.queries.count("late.test") > 2)
         nursery.cancel_scope.cancel()
-    assert reported == [(at("10.0.0.1"), [])], "only a change is reported"
-    assert servers.asked.count("mute.test") == 1, "its look-up still runs"
-    servers.end()
+    assert reported == [(addresses_of("10.0.0.1"), [])], "only changes must be reported"
+    assert servers.queries.count("mute.test") == 1, "the first lookup is still in flight"
+    servers.stop()
 
 
-async def test_silent_name_servers_take_no_thread_from_others(
+async def test_hanging_lookups_do_not_use_the_default_thread_pool(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     servers = NameServers(monkeypatch)
@@ -171,60 +172,64 @@ async def test_silent_name_servers_take_no_thread_from_others(
                 await node.sync(acks=1, timeout=5)
             with pytest.raises(OSError, match=r"^other\.test: no answer within 3 s$"):
                 await node.join(["127.0.0.1:9", "other.test"])
-            assert at_joins(node) == at("127.0.0.1", port=9), "what has an address is called"
-    assert len(servers.asked) == len(set(servers.asked)) <= seeds.THREADS
-    servers.end()
+            assert join_addresses(node) == addresses_of("127.0.0.1", port=9), (
+                "resolved seeds must still be used"
+            )
+    assert len(servers.queries) == len(set(servers.queries)) <= seeds.MAX_CONCURRENT_LOOKUPS
+    servers.stop()
 
 
 class NameServers:
-    """Name servers that do not answer until the test does; each question keeps a thread."""
+    """A fake `getaddrinfo` that blocks each calling thread until the test provides an answer."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.asked: list[str] = []
+        self.queries: list[str] = []
         self._hosts: dict[str, str] = {}
-        self._news = threading.Condition()
-        self._over = False
+        self._changed = threading.Condition()
+        self._is_stopped = False
         self._real = socket.getaddrinfo
         monkeypatch.setattr(socket, "getaddrinfo", self._getaddrinfo)
 
-    def _getaddrinfo(self, host: Any, port: Any, *more: Any, **named: Any) -> list[Any]:
-        if is_number(str(host)) or named.get("flags") or any(more[3:]):
-            return self._real(host, port, *more, **named)
-        self.asked.append(host)
-        with self._news:
-            self._news.wait_for(lambda: self._over or host in self._hosts)
-        if self._over:
+    def _getaddrinfo(self, host: Any, port: Any, *args: Any, **kwargs: Any) -> list[Any]:
+        if is_number(str(host)) or kwargs.get("flags") or any(args[3:]):
+            return self._real(host, port, *args, **kwargs)
+        self.queries.append(host)
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_stopped or host in self._hosts)
+        if self._is_stopped:
             raise socket.gaierror(socket.EAI_AGAIN, "the test is over")
         return [(socket.AF_INET, socket.SOCK_DGRAM, 17, "", (self._hosts[host], port))]
 
     def answer(self, host: str, address: str) -> None:
-        with self._news:
+        with self._changed:
             self._hosts[host] = address
-            self._news.notify_all()
+            self._changed.notify_all()
 
-    def end(self) -> None:
-        with self._news:
-            self._over = True
-            self._news.notify_all()
+    def stop(self) -> None:
+        with self._changed:
+            self._is_stopped = True
+            self._changed.notify_all()
 
 
-async def test_the_link_local_addresses_of_a_name_are_left_out(
+async def test_link_local_addresses_from_dns_are_ignored(
     resolver: Resolver, caplog: pytest.LogCaptureFixture
 ) -> None:
     resolver.names = {"a.test": ["fe80::1%eth0", "10.0.0.1"], "b.test": ["fe80::2"]}
-    assert (await Seeds(["a.test", "b.test"], anybody).look_up()).addresses == at("10.0.0.1")
-    assert "b.test cannot be resolved and is tried again: b.test has link-local" in caplog.text
+    assert (await Seeds(["a.test", "b.test"], accept_all).look_up()).addresses == addresses_of(
+        "10.0.0.1"
+    )
+    assert "cannot resolve b.test, will retry: b.test has link-local" in caplog.text
 
 
-async def test_join_addresses_of_another_family_are_mentioned(
+async def test_seeds_of_another_address_family_log_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with Node(config("old", join=["[fd00::1]:7847"])) as node:
-        assert at_joins(node) == []
+        assert join_addresses(node) == []
     assert "no join address can be called: bind is 127.0.0.1:0, and [fd00::1]:7847" in caplog.text
 
 
-async def test_a_configured_address_is_announced_with_the_port_of_the_socket() -> None:
+async def test_advertise_port_defaults_to_the_bound_port() -> None:
     async with Node(config("a", advertise="127.0.0.7")) as node:
         port = node.address.port
         assert node.address == Address("127.0.0.7", port) != Address("127.0.0.7", 0)
@@ -232,7 +237,7 @@ async def test_a_configured_address_is_announced_with_the_port_of_the_socket() -
         assert node.address == Address("192.0.2.1", 5)
 
 
-def test_local_addresses_and_numbers_are_told_from_others() -> None:
+def test_local_and_numeric_addresses_are_recognized() -> None:
     assert is_local("127.0.0.1")
     assert not is_local("192.0.2.77")
     assert is_number("10.0.0.1")
@@ -240,7 +245,7 @@ def test_local_addresses_and_numbers_are_told_from_others() -> None:
     assert not is_number("a.test")
 
 
-# In a node.
+# Tests with a node.
 
 
 def config(name: str, **settings: Any) -> Config:
@@ -248,43 +253,47 @@ def config(name: str, **settings: Any) -> Config:
     return Config(name=name, **(defaults | settings))
 
 
-async def until(holds: Callable[[], object], seconds: float = 10.0) -> None:
+async def until(condition: Callable[[], object], seconds: float = 10.0) -> None:
     with trio.fail_after(seconds):
-        while not holds():  # noqa: ASYNC110  # what real sockets bring has no event to wait for
+        # Real sockets provide no event to wait on, so poll.
+        while not condition():  # noqa: ASYNC110
             await trio.sleep(0.005)
 
 
 @pytest.fixture
-def eager(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(seeds, "LOOK_UP_ALONE", 0.02)
-    monkeypatch.setattr(seeds, "LOOK_UP", 0.02)
+def fast_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(seeds, "REFRESH_INTERVAL_ALONE_SECONDS", 0.02)
+    monkeypatch.setattr(seeds, "REFRESH_INTERVAL_SECONDS", 0.02)
 
 
-@pytest.mark.usefixtures("eager")
-async def test_a_name_that_moves_is_followed_for_ever(resolver: Resolver) -> None:
-    async with Node(config("there")) as there:
-        port = there.address.port
+@pytest.mark.usefixtures("fast_refresh")
+async def test_node_follows_a_name_whose_addresses_change(resolver: Resolver) -> None:
+    async with Node(config("there")) as seed:
+        port = seed.address.port
         join = [f"moving.test:{port}"]
-        async with Node(config("here", join=join)) as here:
-            assert not here.converged(), "there may be a whole cluster behind that name"
+        async with Node(config("here", join=join)) as joiner:
+            assert not joiner.converged(), "the unresolved name may stand for a whole cluster"
             with pytest.raises(SyncTimeout):
-                await here.sync(acks="majority", timeout=0.05)
+                await joiner.sync(acks="majority", timeout=0.05)
             resolver.names["moving.test"] = ["127.0.0.2", "127.0.0.3"]
-            await until(lambda: at_joins(here) == at("127.0.0.2", "127.0.0.3", port=port))
-            assert len(here.members()) == 1
+            await until(
+                lambda: join_addresses(joiner) == addresses_of("127.0.0.2", "127.0.0.3", port=port)
+            )
+            assert len(joiner.members()) == 1
             resolver.names["moving.test"] = ["127.0.0.3", "127.0.0.1"]
-            await until(lambda: len(here.members()) == 2)
-            assert at_joins(here) == at("127.0.0.3", "127.0.0.1", port=port)
-            asked = len(resolver.asked)
-            await until(lambda: len(resolver.asked) > asked + 3)  # also in company
+            await until(lambda: len(joiner.members()) == 2)
+            assert join_addresses(joiner) == addresses_of("127.0.0.3", "127.0.0.1", port=port)
+            before = len(resolver.queries)
+            # Lookups continue after the node has joined.
+            await until(lambda: len(resolver.queries) > before + 3)
 
 
-def at_joins(node: Node) -> list[Address]:
+def join_addresses(node: Node) -> list[Address]:
     assert node._peer is not None
     return [*node._peer._reconnect._joins]
 
 
-async def test_a_node_does_not_call_itself(
+async def test_node_does_not_join_its_own_address(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port = 47847
@@ -292,22 +301,24 @@ async def test_a_node_does_not_call_itself(
     resolver.names["all.test"] = hosts
     everywhere = config("everywhere", bind=f"0.0.0.0:{port}", join=[f"all.test:{port}"])
     async with Node(everywhere) as node:
-        assert at_joins(node) == at("192.0.2.77", port=port)
+        assert join_addresses(node) == addresses_of("192.0.2.77", port=port)
     one = config("one", bind=f"127.0.0.1:{port}", join=[f"all.test:{port}", "all.test:1"])
     async with Node(one) as node:
-        assert at_joins(node) == [
-            *at("127.0.0.5", "192.0.2.77", port=port), *at(*hosts[:3], port=1),
+        assert join_addresses(node) == [
+            *addresses_of("127.0.0.5", "192.0.2.77", port=port), *addresses_of(*hosts[:3], port=1),
         ]  # fmt: skip
 
 
-async def test_a_look_up_that_ends_after_the_goodbye_calls_nobody(resolver: Resolver) -> None:
+async def test_lookup_result_is_ignored_after_leaving(resolver: Resolver) -> None:
     async with Node(config("gone", join=["a.test"])) as node:
         await node.leave()
-        node._call_found(seeds.Found(at("127.0.0.1"), []))
-        assert at_joins(node) == []
+        node._call_found(seeds.Found(addresses_of("127.0.0.1"), []))
+        assert join_addresses(node) == []
 
 
-async def test_a_call_to_another_family_is_explained(caplog: pytest.LogCaptureFixture) -> None:
+async def test_join_to_another_address_family_warns_once_per_address(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async with Node(config("old")) as node:
         await node.join(["[fd00::1]:7847"])
         await node.join(["[fd00::1]:7847", "[fd00::2]:7847"])
@@ -316,7 +327,7 @@ async def test_a_call_to_another_family_is_explained(caplog: pytest.LogCaptureFi
         assert caplog.text.count(f"[{host}]:7847 cannot be reached from here without IPv6") == 1
 
 
-async def test_a_file_has_addresses_and_is_read_again(
+async def test_seed_file_is_parsed_and_reread(
     resolver: Resolver, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     resolver.names = {"a.test": ["10.0.0.1"]}
@@ -324,19 +335,23 @@ async def test_a_file_has_addresses_and_is_read_again(
     file.write_bytes(
         "\ufeff# ours\r\na.test\r\n\r\n10.0.0.2:9000  # the other one\r\ngone.test\r\n".encode()
     )
-    found = Seeds([f"file://{file}", "dns://a.test:9001"], anybody)
-    former = [*at("10.0.0.1"), *at("10.0.0.2", port=9000), *at("10.0.0.1", port=9001)]
-    assert (await found.look_up()).addresses == former
+    found = Seeds([f"file://{file}", "dns://a.test:9001"], accept_all)
+    original = [
+        *addresses_of("10.0.0.1"),
+        *addresses_of("10.0.0.2", port=9000),
+        *addresses_of("10.0.0.1", port=9001),
+    ]
+    assert (await found.look_up()).addresses == original
     file.write_text("10.0.0.3")
     later = await found.look_up()
-    assert later.addresses == [*at("10.0.0.3"), *at("10.0.0.1", port=9001)]
-    assert later.gone == former[:2]
+    assert later.addresses == [*addresses_of("10.0.0.3"), *addresses_of("10.0.0.1", port=9001)]
+    assert later.gone == original[:2]
     file.write_text("10.0.0.3\n10.0.0.4/24\n")
     assert (await found.look_up()).addresses == later.addresses
-    assert "is tried again: line 2 has no address" in caplog.text
+    assert "will retry: line 2 is not a valid address" in caplog.text
 
 
-async def test_a_node_joins_through_a_file_that_comes_later(tmp_path: Path) -> None:
+async def test_node_joins_through_a_seed_file_created_after_startup(tmp_path: Path) -> None:
     file = tmp_path / "members"
     settings = {"bind": "127.0.0.1:0", "profile": "local"}
     late = Config(name="b", join=[f"file://{file}"], **settings)
@@ -348,55 +363,59 @@ async def test_a_node_joins_through_a_file_that_comes_later(tmp_path: Path) -> N
                     break
 
 
-@pytest.mark.parametrize("what", ["nothing", "a folder", "a pipe", "no text", "empty", "itself"])
-async def test_a_file_that_cannot_be_used_is_named(
-    what: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("problem", ["missing", "directory", "pipe", "binary", "empty", "nested"])
+async def test_unusable_seed_file_is_logged_with_the_reason(
+    problem: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "members"
     reasons = {
-        "nothing": ("No such file", lambda: None),
-        "a folder": ("no regular file", file.mkdir),
-        "a pipe": ("no regular file", lambda: os.mkfifo(file)),
-        "no text": ("not UTF-8", lambda: file.write_bytes(b"10.0.0.1 \xe4")),
+        "missing": ("No such file", lambda: None),
+        "directory": ("not a regular file", file.mkdir),
+        "pipe": ("not a regular file", lambda: os.mkfifo(file)),
+        "binary": ("not UTF-8", lambda: file.write_bytes(b"10.0.0.1 \xe4")),
         "empty": ("no addresses", lambda: file.write_text("# later\n")),
-        "itself": ("line 1 cannot be called", lambda: file.write_text(f"file://{file}")),
+        "nested": (
+            "line 1 has port 0 or names another file",
+            lambda: file.write_text(f"file://{file}"),
+        ),
     }
-    reason, make = reasons[what]
+    reason, make = reasons[problem]
     make()
-    assert (await Seeds([f"file://{file}"], anybody).look_up()).addresses == []
+    assert (await Seeds([f"file://{file}"], accept_all).look_up()).addresses == []
     assert reason in caplog.text
 
 
-async def test_a_name_in_a_file_holds_up_no_other_line(
+async def test_hanging_name_in_a_seed_file_does_not_block_other_lines(
     resolver: Resolver, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     resolver.names = {"a.test": ["10.0.0.1"], "silent.test": None}
     (tmp_path / "members").write_text("silent.test\na.test\n10.0.0.2\n")
-    found = Seeds([f"file://{tmp_path}/members"], anybody)
-    assert (await found.look_up()).addresses == at("10.0.0.1", "10.0.0.2")
+    found = Seeds([f"file://{tmp_path}/members"], accept_all)
+    assert (await found.look_up()).addresses == addresses_of("10.0.0.1", "10.0.0.2")
     del resolver.names["a.test"]
-    for _ in range(2):  # it keeps its address, and is named once
-        assert (await found.look_up()).addresses == at("10.0.0.1", "10.0.0.2")
+    # The failing name keeps its address and is logged only once.
+    for _ in range(2):
+        assert (await found.look_up()).addresses == addresses_of("10.0.0.1", "10.0.0.2")
     assert (
         caplog.text.count("silent.test in file://") == caplog.text.count("a.test in file://") == 1
     )
 
 
-async def test_too_many_addresses_in_a_file_are_refused(
+async def test_seed_file_with_too_many_addresses_is_rejected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (tmp_path / "members").write_text("10.0.0.1\n" * (JOIN_MAX + 1))
-    assert (await Seeds([f"file://{tmp_path}/members"], anybody).look_up()).addresses == []
+    (tmp_path / "members").write_text("10.0.0.1\n" * (MAX_JOIN_ADDRESSES + 1))
+    assert (await Seeds([f"file://{tmp_path}/members"], accept_all).look_up()).addresses == []
     assert "it has more than 1,024 addresses" in caplog.text
 
 
-async def test_clients_cannot_have_a_file_read(tmp_path: Path) -> None:
+async def test_runtime_join_rejects_seed_files(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("a secret")
-    with pytest.raises(ConfigError, match="a file is for settings alone"):
-        await Seeds([], anybody).resolve([f"file://{tmp_path}/secret"])
+    with pytest.raises(ConfigError, match="a seed file is allowed only in the settings"):
+        await Seeds([], accept_all).resolve([f"file://{tmp_path}/secret"])
 
 
-async def test_a_member_that_was_alone_says_so_no_longer() -> None:
+async def test_readiness_reason_is_cleared_when_another_member_joins() -> None:
     settings = {"bind": "127.0.0.1:0", "profile": "local"}
     async with Node(Config(name="a", **settings)) as a:
         with trio.fail_after(20):
@@ -409,21 +428,26 @@ async def test_a_member_that_was_alone_says_so_no_longer() -> None:
                 assert (a.readiness.ready, a.readiness.reason) == (True, "")
 
 
-async def test_a_node_whose_announced_address_leads_nowhere_names_it(caplog, monkeypatch):
-    """As where a container does not publish the port that it announces."""
-    monkeypatch.setattr(admission, "UNANSWERED_AFTER", SECOND // 10)
-    with bind(Address("127.0.0.1", 0)) as other:  # nobody answers there
-        announced = f"127.0.0.1:{other.getsockname()[1]}"
+async def test_unreachable_advertised_address_is_logged(caplog, monkeypatch):
+    """This happens when a container does not publish the port that it advertises."""
+    monkeypatch.setattr(readiness, "UNANSWERED_AFTER", SECOND // 10)
+    # This socket never responds.
+    with bind(Address("127.0.0.1", 0)) as other:
+        advertised = f"127.0.0.1:{other.getsockname()[1]}"
         async with (
             Node(config("a")) as a,
-            Node(config("b", join=[str(a.address)], advertise=announced)) as b,
+            Node(config("b", join=[str(a.address)], advertise=advertised)) as b,
         ):
-            await until(lambda: f"a does not reach this node at {announced}" in caplog.text)
+            await until(lambda: f"a does not reach this node at {advertised}" in caplog.text)
             assert not b.readiness.ready
 
 
-async def test_a_node_goes_on_while_its_network_card_has_no_address(eager, monkeypatch, tmp_path):
-    """As without a cable: it must not end, for a supervisor takes that for a wrong setting."""
+async def test_node_keeps_running_while_its_interface_has_no_address(
+    fast_refresh, monkeypatch, tmp_path
+):
+    """An unplugged cable must not stop the node: a supervisor would treat that as a config
+    error.
+    """
     hosts, file = ["127.0.0.1"], tmp_path / "members"
     file.write_text("")
     monkeypatch.setattr(udp, "cards", lambda: ["eth7"])

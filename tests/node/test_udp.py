@@ -1,4 +1,4 @@
-"""Sockets for both address families, and the addresses that a machine has and announces."""
+"""Tests for IPv4, IPv6 and dual-stack sockets, and for choosing the advertised address."""
 
 import json
 import os
@@ -17,10 +17,10 @@ from coterie.node.network.udp import (
     advertised,
     bind,
     can_send,
+    canonical_ip,
     is_local,
-    normal,
     plain,
-    source_towards,
+    source_address_for,
 )
 
 
@@ -33,90 +33,95 @@ def has_ipv6():
     return True
 
 
-ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6 address")
+ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this host has no IPv6 address")
 
 
 @ipv6
-def test_a_socket_for_both_families_has_each_address_in_its_usual_form():
-    with bind(Address("::", 0)) as both, bind(Address("127.0.0.1", 0)) as old:
-        both.setblocking(True)
-        old.setblocking(True)
-        for sock in (both, old):
+def test_dual_stack_socket_uses_unmapped_addresses():
+    with bind(Address("::", 0)) as dual, bind(Address("127.0.0.1", 0)) as v4:
+        dual.setblocking(True)
+        v4.setblocking(True)
+        for sock in (dual, v4):
             sock.settimeout(5)
-        port = both.getsockname()[1]
-        old.sendto(b"to both", ("127.0.0.1", port))
-        data, source = both.recvfrom(100)
-        assert (data, source[:2]) == (b"to both", old.getsockname())
-        both.sendto(b"to the old one", Address(*source[:2]))
-        assert old.recvfrom(100) == (b"to the old one", ("127.0.0.1", port))
-        with bind(Address("::1", 0)) as new:
-            new.settimeout(5)
-            both.sendto(b"to the new one", Address(*new.getsockname()[:2]))
-            data, source = new.recvfrom(100)
-            assert (data, source[:2]) == (b"to the new one", ("::1", port))
+        port = dual.getsockname()[1]
+        v4.sendto(b"to both", ("127.0.0.1", port))
+        data, source = dual.recvfrom(100)
+        assert (data, source[:2]) == (b"to both", v4.getsockname())
+        dual.sendto(b"to IPv4", Address(*source[:2]))
+        assert v4.recvfrom(100) == (b"to IPv4", ("127.0.0.1", port))
+        with bind(Address("::1", 0)) as v6:
+            v6.settimeout(5)
+            dual.sendto(b"to IPv6", Address(*v6.getsockname()[:2]))
+            data, source = v6.recvfrom(100)
+            assert (data, source[:2]) == (b"to IPv6", ("::1", port))
 
 
-def test_forms_of_addresses():
-    assert plain("::ffff:10.0.0.5") == normal("::ffff:a00:5") == normal("10.0.0.5") == "10.0.0.5"
-    assert plain("fd00::5") == normal("fd00:0::5") == "fd00::5"
+def test_addresses_are_normalized():
+    assert (
+        plain("::ffff:10.0.0.5")
+        == canonical_ip("::ffff:a00:5")
+        == canonical_ip("10.0.0.5")
+        == "10.0.0.5"
+    )
+    assert plain("fd00::5") == canonical_ip("fd00:0::5") == "fd00::5"
 
 
-def test_a_socket_sends_to_its_own_family_or_to_both():
-    old, new = Address("10.0.0.1", 1), Address("fd00::1", 1)
-    assert can_send(Address("::", 1), old)
-    assert can_send(Address("::", 1), new)
-    assert not can_send(Address("0.0.0.0", 1), new)
-    assert not can_send(new, old)
+def test_can_send_requires_the_same_family_or_a_dual_stack_socket():
+    v4, v6 = Address("10.0.0.1", 1), Address("fd00::1", 1)
+    assert can_send(Address("::", 1), v4)
+    assert can_send(Address("::", 1), v6)
+    assert not can_send(Address("0.0.0.0", 1), v6)
+    assert not can_send(v6, v4)
 
 
-def test_an_address_that_was_bound_is_announced():
+def test_specific_bind_address_is_advertised():
     assert advertised(Address("127.0.0.3", 1), [Address("10.0.0.1", 1)]) == "127.0.0.3"
 
 
-def test_the_addresses_of_this_machine():
+def test_is_local_recognizes_addresses_of_this_host():
     assert is_local("127.0.0.1")
     assert is_local("127.0.0.2")
     assert is_local("0.0.0.0")
     assert not is_local("192.0.2.77")
-    assert source_towards("127.0.0.1") == "127.0.0.1"
+    assert source_address_for("127.0.0.1") == "127.0.0.1"
 
 
 @ipv6
-async def test_members_of_one_family_stay_with_one_that_has_both():
-    def config(name, where, *join):
-        return Config(name=name, bind=where, join=join, secret="between us", profile="local")
+async def test_dual_stack_member_bridges_ipv4_and_ipv6_members():
+    def config(name, bind_to, *join):
+        return Config(name=name, bind=bind_to, join=join, secret="between us", profile="local")
 
-    async with Node(config("both", "[::]:0")) as both:
-        port, failed = both.address.port, []
-        old = Node(config("old", "127.0.0.1:0", f"127.0.0.1:{port}"))
-        new = Node(config("new", "[::1]:0", f"[::1]:{port}"))
-        async with old, new, trio.open_nursery() as nursery:
-            for node in (both, old, new):
-                nursery.start_soon(note_failures, node, failed)
+    async with Node(config("both", "[::]:0")) as dual:
+        port, failed = dual.address.port, []
+        v4 = Node(config("old", "127.0.0.1:0", f"127.0.0.1:{port}"))
+        v6 = Node(config("new", "[::1]:0", f"[::1]:{port}"))
+        async with v4, v6, trio.open_nursery() as nursery:
+            for node in (dual, v4, v6):
+                nursery.start_soon(record_failures, node, failed)
             with trio.fail_after(10):
-                while not all(len(node.members()) == 3 for node in (both, old, new)):  # noqa: ASYNC110
+                while not all(len(node.members()) == 3 for node in (dual, v4, v6)):  # noqa: ASYNC110
                     await trio.sleep(0.01)
-            old.counter("visits").increment()
-            new.counter("visits").increment()
+            v4.counter("visits").increment()
+            v6.counter("visits").increment()
             with trio.fail_after(10):
-                while both.counter("visits").value != 2 or old.counter("visits").value != 2:  # noqa: ASYNC110
+                while dual.counter("visits").value != 2 or v4.counter("visits").value != 2:  # noqa: ASYNC110
                     await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
         assert failed == []
 
 
-async def note_failures(node, failed):
+async def record_failures(node, failed):
     async for event in node.events():
         if isinstance(event, MemberFailed):
             failed.append((node.name, event.member.name))
 
 
-# On machines that the tests make: networks of their own, in which nothing leaves.
+# Tests in isolated network namespaces, from which no packet can leave.
 
 UNSHARE = ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net"]
 
 
-def can_make_networks():
+def can_create_namespaces():
     if shutil.which("unshare") is None or shutil.which("ip") is None:
         return False
     return (
@@ -125,15 +130,18 @@ def can_make_networks():
 
 
 networks = pytest.mark.skipif(
-    not can_make_networks(), reason="networks cannot be made here: it takes Linux, ip and rights"
+    not can_create_namespaces(),
+    reason="network namespaces require Linux, ip and sufficient privileges",
 )
 
 
-def on_a_machine(setup, code):
-    """What a program prints on a machine with the network cards `one` and `two`."""
-    cards = [f"link add {card} type veth peer name {card}-far" for card in ("one", "two")]
-    up = [f"link set {card} up" for card in ("lo", "one", "one-far", "two", "two-far")]
-    script = " && ".join(f"ip {line}" for line in (*cards, *up, *setup.strip().splitlines()))
+def run_in_namespace(setup, code):
+    """Run `code` in a namespace with the interfaces `one` and `two`, and return its JSON output."""
+    links = [
+        f"link add {interface} type veth peer name {interface}-far" for interface in ("one", "two")
+    ]
+    up = [f"link set {interface} up" for interface in ("lo", "one", "one-far", "two", "two-far")]
+    script = " && ".join(f"ip {line}" for line in (*links, *up, *setup.strip().splitlines()))
     program = textwrap.dedent(code)
     done = subprocess.run(
         [*UNSHARE, "sh", "-c", f'{script} && exec "$0" -P -c "$1"', sys.executable, program],
@@ -143,26 +151,26 @@ def on_a_machine(setup, code):
     return json.loads(done.stdout)
 
 
-ANNOUNCED = """
+ADVERTISE_PROGRAM = """
     import json, trio
     from coterie.node import Config, Node
 
-    async def announced(bind, join):
+    async def advertised(bind, join):
         config = Config(name="a", bind=bind, join=join, secret="s")
         async with Node(config) as node:
             return str(node.address)
 
-    print(json.dumps([trio.run(announced, *case) for case in {cases!r}]))
+    print(json.dumps([trio.run(advertised, *case) for case in {cases!r}]))
 """
 
-TWO_CARDS = """address add 10.9.0.5/24 dev one
+TWO_SUBNETS = """address add 10.9.0.5/24 dev one
 address add 10.8.0.5/24 dev two
 address add fd00:8::5/64 dev two nodad
 route add default via 10.9.0.254"""
 
 
 @networks
-def test_the_address_that_leads_to_the_join_addresses_is_announced():
+def test_advertised_address_follows_the_route_to_the_seeds():
     cases = [
         ("0.0.0.0:7847", ["10.8.0.6:7847"]),
         ("0.0.0.0:7847", ["10.9.0.6:7847"]),
@@ -174,7 +182,7 @@ def test_the_address_that_leads_to_the_join_addresses_is_announced():
         ("[::]:7847", ["[fd00:8::6]:7847"]),
         ("[::]:7847", []),
     ]
-    assert on_a_machine(TWO_CARDS, ANNOUNCED.format(cases=cases)) == [
+    assert run_in_namespace(TWO_SUBNETS, ADVERTISE_PROGRAM.format(cases=cases)) == [
         "10.8.0.5:7847",
         "10.9.0.5:7847",
         "10.8.0.5:7847",
@@ -188,7 +196,7 @@ def test_the_address_that_leads_to_the_join_addresses_is_announced():
 
 
 @networks
-def test_without_a_default_route_there_are_still_addresses():
+def test_interface_address_is_advertised_without_a_default_route():
     cases = [
         ("0.0.0.0:7847", ["10.8.0.6:7847"]),
         ("0.0.0.0:7847", []),
@@ -198,27 +206,29 @@ def test_without_a_default_route_there_are_still_addresses():
     setup = """address add 10.9.0.5/24 dev one
         address add 10.8.0.5/24 dev two
         address add fd00:8::5/64 dev two nodad"""
-    found = on_a_machine(setup, ANNOUNCED.format(cases=cases))
+    found = run_in_namespace(setup, ADVERTISE_PROGRAM.format(cases=cases))
     assert found == ["10.8.0.5:7847", found[1], "[fd00:8::5]:7847", "10.9.0.5:7847"]
     assert found[1] in ("10.8.0.5:7847", "10.9.0.5:7847")
 
 
 @networks
-def test_a_machine_without_a_network_announces_loopback():
+def test_host_without_a_network_advertises_loopback():
     cases = [("0.0.0.0:7847", []), ("[::]:7847", ["10.9.0.6:7847"])]
-    found = on_a_machine("link set one down\nlink set two down", ANNOUNCED.format(cases=cases))
+    found = run_in_namespace(
+        "link set one down\nlink set two down", ADVERTISE_PROGRAM.format(cases=cases)
+    )
     assert found == ["127.0.0.1:7847", "[::1]:7847"]
 
 
 @networks
-def test_a_member_for_its_own_machine_says_that_others_are_out_of_reach():
+def test_loopback_member_warns_about_remote_seeds():
     code = """
         import json, logging, trio
         from coterie.node import Config, Node
 
-        said = []
+        messages = []
         handler = logging.Handler()
-        handler.emit = lambda record: said.append(record.getMessage())
+        handler.emit = lambda record: messages.append(record.getMessage())
         logging.getLogger("coterie").addHandler(handler)
 
         async def join():
@@ -226,43 +236,43 @@ def test_a_member_for_its_own_machine_says_that_others_are_out_of_reach():
                 pass
 
         trio.run(join)
-        print(json.dumps(said))
+        print(json.dumps(messages))
     """
-    said = on_a_machine("address add 10.9.0.5/24 dev one", code)
-    assert len(said) == 1
-    assert said[0].startswith("10.9.0.6:7847 cannot be reached from here with 127.0.0.1:7847")
+    messages = run_in_namespace("address add 10.9.0.5/24 dev one", code)
+    assert len(messages) == 1
+    assert messages[0].startswith("10.9.0.6:7847 cannot be reached from here with 127.0.0.1:7847")
 
 
 @networks
-def test_a_node_says_that_its_machine_has_lost_its_address():
+def test_node_warns_once_when_its_address_is_removed():
     code = """
         import json, logging, subprocess, trio
         from coterie.node import Config, Node
         from coterie.node.key_derivation import new_secret
 
         async def main():
-            said = []
+            messages = []
             found = trio.Event()
             handler = logging.Handler()
-            handler.emit = lambda record: (said.append(record.getMessage()), found.set())
+            handler.emit = lambda record: (messages.append(record.getMessage()), found.set())
             logging.getLogger("coterie").addHandler(handler)
             settings = {"bind": "10.9.0.5:7847", "join": ["10.9.0.6:7847"]}
             async with Node(Config(name="a", secret=new_secret(), **settings)):
                 subprocess.run("ip address del 10.9.0.5/24 dev one".split(), check=True)
                 with trio.move_on_after(20):
                     await found.wait()
-                await trio.sleep(1.5)  # further calls fail
-            return said
+                await trio.sleep(1.5)  # Let further join requests fail.
+            return messages
 
         print(json.dumps(trio.run(main)))
     """
-    said = on_a_machine("address add 10.9.0.5/24 dev one", code)
-    assert len(said) == 1
-    assert said[0].startswith("this machine no longer has the address 10.9.0.5")
+    messages = run_in_namespace("address add 10.9.0.5/24 dev one", code)
+    assert len(messages) == 1
+    assert messages[0].startswith("this machine no longer has the address 10.9.0.5")
 
 
 @networks
-def test_addresses_that_can_be_bound_everywhere_are_not_taken_for_local():
+def test_is_local_is_not_fooled_by_ip_nonlocal_bind():
     code = """
         import json
         from pathlib import Path
@@ -272,28 +282,28 @@ def test_addresses_that_can_be_bound_everywhere_are_not_taken_for_local():
         hosts = ["10.9.0.5", "10.9.0.6", "127.0.0.1", "192.0.2.77"]
         print(json.dumps([is_local(host) for host in hosts]))
     """
-    found = on_a_machine("address add 10.9.0.5/24 dev one", code)
+    found = run_in_namespace("address add 10.9.0.5/24 dev one", code)
     assert found == [True, False, True, False]
 
 
-# Several addresses at once.
+# Tests with several bind addresses.
 
-BOUND = """
+BIND_PROGRAM = """
     import json
     from coterie.node import Config
     print(json.dumps([[str(at) for at in Config(bind=bind, secret="s").bind_addresses]
                       for bind in {binds!r}]))
 """
 
-CARDS = """address add 10.9.0.5/24 dev one
+DUAL_STACK_SETUP = """address add 10.9.0.5/24 dev one
 address add fd00::5/64 dev one nodad
 address add 10.9.1.5/24 dev two"""
 
 
 @networks
-def test_a_network_card_stands_for_its_addresses():
+def test_interface_name_expands_to_its_addresses():
     binds = ["one", "one:1", "two", "lo", "10.9.0.5,[fd00::5]:2", "0.0.0.0, [::]"]
-    assert on_a_machine(CARDS, BOUND.format(binds=binds)) == [
+    assert run_in_namespace(DUAL_STACK_SETUP, BIND_PROGRAM.format(binds=binds)) == [
         ["10.9.0.5:7847", "[fd00::5]:7847"],
         ["10.9.0.5:1", "[fd00::5]:1"],
         ["10.9.1.5:7847"],
@@ -303,7 +313,7 @@ def test_a_network_card_stands_for_its_addresses():
     ]
 
 
-MEETING = """
+JOIN_PROGRAM = """
     import json, time, trio
     from coterie.node import Config, Node
 
@@ -324,32 +334,32 @@ MEETING = """
 
 
 @networks
-def test_members_at_two_addresses_meet_and_tell_both():
-    code = MEETING.format(first="'one:1'", join="'[fd00::5]:1'", second="'one:2'")
-    assert on_a_machine(CARDS, code) == [
+def test_members_with_two_addresses_advertise_both():
+    code = JOIN_PROGRAM.format(first="'one:1'", join="'[fd00::5]:1'", second="'one:2'")
+    assert run_in_namespace(DUAL_STACK_SETUP, code) == [
         ["10.9.0.5:1", "[fd00::5]:1", "alive"],
         ["10.9.0.5:2", "[fd00::5]:2", "alive"],
     ]
 
 
 @networks
-def test_members_meet_at_link_local_addresses():
+def test_members_join_over_link_local_addresses():
     first, second = "'[fe80::5%one]:1'", "'[fe80::5%one]:2'"
-    code = MEETING.format(first=first, join=first, second=second)
-    found = on_a_machine("address add fe80::5/64 dev one nodad scope link", code)
+    code = JOIN_PROGRAM.format(first=first, join=first, second=second)
+    found = run_in_namespace("address add fe80::5/64 dev one nodad scope link", code)
     assert found == [["[fe80::5]:1", "None", "alive"], ["[fe80::5]:2", "None", "alive"]]
 
 
-def test_addresses_of_two_kinds_alone_go_together():
-    with pytest.raises(ConfigError, match="two addresses of one kind"):
+def test_invalid_address_combinations_are_rejected():
+    with pytest.raises(ConfigError, match="two addresses of the same family"):
         Config(bind="127.0.0.1,127.0.0.2")
     with pytest.raises(ConfigError, match=r"link-local; .*%"):
         Config(bind="fe80::1", secret="s")
-    with pytest.raises(ConfigError, match="reached from such an address alone"):
+    with pytest.raises(ConfigError, match="reachable only from a link-local address"):
         Config(join=["fe80::1%eth0"])
 
 
-WITHOUT_IPV4 = """
+LOSE_IPV4_PROGRAM = """
     import json, subprocess, trio
     from coterie.node import Config, MemberFailed, MemberLeft, Node
 
@@ -383,5 +393,5 @@ WITHOUT_IPV4 = """
 
 
 @networks
-def test_members_go_on_over_ipv6_when_ipv4_is_gone():
-    assert on_a_machine(CARDS, WITHOUT_IPV4) == ["alive", "left"]
+def test_members_fail_over_to_ipv6_when_ipv4_is_removed():
+    assert run_in_namespace(DUAL_STACK_SETUP, LOSE_IPV4_PROGRAM) == ["alive", "left"]

@@ -1,4 +1,4 @@
-"""Groups on several machines: members of each hold two ports for the calls of the others."""
+"""Tests for the two well-known ports through which local groups on different hosts join."""
 
 import socket
 import subprocess
@@ -14,40 +14,40 @@ from coterie.gossip import Address, Peer, Transmit
 from coterie.gossip.members.reconnect import CommonPorts
 from coterie.node import Node
 from coterie.node.key_derivation import cluster_key
-from coterie.node.local_group import well_known_port as common_port
-from coterie.node.local_group.slots import Places
+from coterie.node.local_group import well_known_port
+from coterie.node.local_group.slots import Slots
 from coterie.node.local_group.well_known_port import CommonPort, common_ports
 from tests.node import test_node
 from tests.node.test_udp import UNSHARE, networks
 from tests.node.workers import clean_up
 
-MACHINES = """
+TWO_HOSTS = """
 import os, subprocess, sys
 from contextlib import ExitStack
-from tests.node.workers import Worker, meet
+from tests.node.workers import Worker, wait_for_full_membership
 from tests.node.waiting import until
 
 SETTINGS = {"join": ["10.9.0.1"], "secret": "between us"}
 
-def machine(stack, number):
-    '''A machine with the card `card-NUMBER`; the beginning of commands that run there.'''
+def make_host(stack, number):
+    '''Create a host with the interface `veth-NUMBER`, and return its command prefix.'''
     holder = stack.enter_context(subprocess.Popen(["unshare", "--net", "sleep", "100"]))
     stack.callback(holder.kill)
     def network(pid):
         return os.readlink(f"/proc/{pid}/ns/net")
     until(lambda: network(holder.pid) != network("self"))
     within = ["nsenter", f"--net=/proc/{holder.pid}/ns/net"]
-    card = f"card-{number}"
-    subprocess.run(["ip", "link", "set", card, "netns", str(holder.pid)], check=True)
-    for line in (f"address add 10.9.0.{number}/24 dev {card}", f"link set {card} up"):
+    veth = f"veth-{number}"
+    subprocess.run(["ip", "link", "set", veth, "netns", str(holder.pid)], check=True)
+    for line in (f"address add 10.9.0.{number}/24 dev {veth}", f"link set {veth} up"):
         subprocess.run([*within, "ip", *line.split()], check=True)
     subprocess.run([*within, "ip", "link", "set", "lo", "up"], check=True)
     return within
 
 with ExitStack() as stack:
-    link = "ip link add card-1 type veth peer name card-2"
+    link = "ip link add veth-1 type veth peer name veth-2"
     subprocess.run(link.split(), check=True)
-    one, two = machine(stack, 1), machine(stack, 2)
+    one, two = make_host(stack, 1), make_host(stack, 2)
 
     def start(within, application=sys.argv[1]):
         worker = Worker(application, within=within, **SETTINGS)
@@ -57,12 +57,12 @@ with ExitStack() as stack:
 
 ONE_APPLICATION = """
     first = start(one)
-    until(lambda: first.alive)  # so it has the port
+    until(lambda: first.alive)  # Ensure that this worker holds the port.
     second, third, fourth = start(one), start(two), start(two)
-    meet([first, second, third, fourth])
+    wait_for_full_membership([first, second, third, fourth])
     for worker in (first, third, fourth):
         worker.kill()
-    # No member of the second machine is left, so this one has to get through the port.
+    # The second host has no members left, so this worker must join through the well-known port.
     fifth = start(two)
     until(lambda: {second.name, fifth.name} <= {*second.alive} & {*fifth.alive})
     print("met")
@@ -70,8 +70,8 @@ ONE_APPLICATION = """
 
 TWO_APPLICATIONS = """
     for application in sys.argv[1:]:
-        meet([start(within, application) for within in (one, two)])
-    # Agents are started with default ports beside them: one on a machine, and no second one.
+        wait_for_full_membership([start(within, application) for within in (one, two)])
+    # One agent per host can still bind the default port, but a second agent cannot.
     agent = "from coterie.node import *; from coterie.node.network.udp import bind_all;"
     agent += "agents = [bind_all(Config().bind_addresses) for _ in range(2)]"
     done = subprocess.run([*one, sys.executable, "-c", agent], capture_output=True, text=True)
@@ -79,10 +79,10 @@ TWO_APPLICATIONS = """
 """
 
 
-def play(*words):
-    """Run a program on machines of its own, and return what it printed."""
+def run_in_namespace(*args):
+    """Run a Python program in a new network namespace, and return its output."""
     done = subprocess.run(
-        [*UNSHARE, sys.executable, "-c", *words],
+        [*UNSHARE, sys.executable, "-c", *args],
         cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=100, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
@@ -90,28 +90,28 @@ def play(*words):
 
 
 @networks
-def test_machines_join_through_whichever_member_holds_the_port(application):
-    assert play(MACHINES + ONE_APPLICATION, application) == "met\n"
+def test_hosts_join_through_the_current_port_holder(application):
+    assert run_in_namespace(TWO_HOSTS + ONE_APPLICATION, application) == "met\n"
 
 
 @networks
-def test_two_applications_and_an_agent_are_on_the_same_machines(application):
+def test_two_applications_and_an_agent_share_the_same_hosts(application):
     other = f"{application} too"
     try:
-        said = play(MACHINES + TWO_APPLICATIONS, application, other)
+        output = run_in_namespace(TWO_HOSTS + TWO_APPLICATIONS, application, other)
     finally:
         clean_up(other)
-    assert "cannot listen on udp 127.0.0.1:7847 (the port is taken)" in said
+    assert "cannot listen on udp 127.0.0.1:7847 (the port is taken)" in output
 
 
-def test_the_port_of_an_application_stays_the_same():
-    """Members of all releases have to agree on it."""
+def test_derived_port_is_stable():
+    """All releases must derive the same port."""
     assert common_ports("shop") == common_ports("shop", ["10.0.0.1", "10.0.0.2:7847"])
     assert common_ports("shop") == (7847, 27493)
     assert common_ports("jobs") == (7847, 27708)
 
 
-def test_addresses_that_all_have_one_port_choose_that():
+def test_port_shared_by_all_seeds_overrides_the_derived_port():
     assert common_ports("shop", ["10.0.0.1:21000", "[fd00::1]:21000"]).own == 21000
     assert common_ports("shop", ["10.0.0.1:21000", "10.0.0.2"]) == common_ports("shop")
     assert common_ports("shop", ["file:///etc/members"]) == common_ports("shop")
@@ -122,13 +122,13 @@ NOWHERE = Address("127.0.0.1", 9)
 
 @pytest.fixture
 def port():
-    """The usual port, which is any free one in these tests."""
+    """A free address that stands in for the default port."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
         free.bind(("127.0.0.1", 0))
         return Address(*free.getsockname())
 
 
-def a_peer(name="caller", address=NOWHERE):
+def make_peer(name="caller", address=NOWHERE):
     return Peer(
         name=name, address=address, wall=lambda: 1,
         secret=cluster_key(b"between us", None), random=Random(1), entropy=Random(name).randbytes,
@@ -136,41 +136,41 @@ def a_peer(name="caller", address=NOWHERE):
 
 
 class Holder:
-    """A member that holds a common port when it can: the usual one, or its `own`."""
+    """A group member that competes for the default port, or for the application's `own` port."""
 
     def __init__(self, application, port, receive=print, *, own=False, peer=None):
-        self._places = Places(application)
+        self._slots = Slots(application)
         self._running = trio.CancelScope()
         ports = CommonPorts(0, port.port) if own else CommonPorts(port.port, 27000)
-        at = Address("127.0.0.1", 0), peer or a_peer(), ports, port.port
-        self.common = CommonPort(*at, receive, lambda _: None)
+        at = Address("127.0.0.1", 0), peer or make_peer(), ports, port.port
+        self.listener = CommonPort(*at, receive, lambda _: None)
 
     async def run(self):
-        async with self._places.gate():
+        async with self._slots.startup_lock():
             pass
         with self._running:
-            await self.common.run(self._places)
-        self._places.close()
+            await self.listener.run(self._slots)
+        self._slots.close()
 
-    def end(self):
+    def stop(self):
         self._running.cancel()
 
 
-async def test_another_member_takes_the_port_over(application, port, caplog):
+async def test_port_fails_over_to_another_member(application, port, caplog):
     first, second = Holder(application, port), Holder(application, port)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.run)
-        await test_node.until(lambda: first.common.is_open)
+        await test_node.until(lambda: first.listener.is_open)
         nursery.start_soon(second.run)
         await trio.testing.wait_all_tasks_blocked()
-        assert not second.common.is_open
-        first.end()
-        await test_node.until(lambda: second.common.is_open)
-        second.end()
-    assert "other machines cannot" not in caplog.text, "the port was that of a member"
+        assert not second.listener.is_open
+        first.stop()
+        await test_node.until(lambda: second.listener.is_open)
+        second.stop()
+    assert "other hosts may not" not in caplog.text, "the port belonged to a group member"
 
 
-async def test_the_port_is_taken_when_another_program_ends(application, port, caplog):
+async def test_port_is_acquired_after_another_program_releases_it(application, port, caplog):
     caplog.set_level("INFO", "coterie")
     holder = Holder(application, port)
     async with trio.open_nursery() as nursery:
@@ -178,34 +178,34 @@ async def test_the_port_is_taken_when_another_program_ends(application, port, ca
             other.bind(port)
             nursery.start_soon(holder.run)
             await test_node.until(lambda: caplog.messages)
-        await test_node.until(lambda: holder.common.is_open)
-        holder.end()
+        await test_node.until(lambda: holder.listener.is_open)
+        holder.stop()
     assert caplog.messages[0] == (
-        f"cannot listen on udp {port} (the port is taken): agents and earlier releases find this"
-        " application here only if their `join` names port 27000"
+        f"cannot listen on udp {port} (the port is taken): agents and earlier releases can join"
+        " this application on this host only if their `join` specifies port 27000"
     )
 
 
-async def test_the_own_port_of_an_application_is_taken(application, port, caplog):
+async def test_occupied_application_port_logs_a_warning(application, port, caplog):
     holder = Holder(application, port, own=True)
     async with trio.open_nursery() as nursery:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
             other.bind(port)
             nursery.start_soon(holder.run)
             await test_node.until(lambda: caplog.messages)
-            holder.end()
-    (told,) = caplog.messages
-    assert told == (
-        f"other machines may not find this one: cannot listen on udp {port} (the port is taken);"
-        " try: the same free port for all addresses in `join`, on all machines"
+            holder.stop()
+    (message,) = caplog.messages
+    assert message == (
+        f"other hosts may not find this host: cannot listen on udp {port} (the port is taken);"
+        " try: use the same free port for all addresses in `join`, on all hosts"
     )
 
 
-async def test_an_agent_of_the_same_cluster_that_has_the_port_is_no_trouble(
+async def test_port_held_by_an_agent_of_the_same_cluster_is_not_logged(
     application, port, caplog, autojump_clock
 ):
-    peer = a_peer()
-    agent = a_peer("agent", port)
+    peer = make_peer()
+    agent = make_peer("agent", port)
     agent.start(0, [peer.address])
     peer.start(0)
     for one, other in [(agent, peer), (peer, agent)] * 2:
@@ -218,45 +218,46 @@ async def test_an_agent_of_the_same_cluster_that_has_the_port_is_no_trouble(
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
             other.bind(port)
             nursery.start_soon(holder.run)
-            await trio.sleep(10 * common_port.LOOK)
-            holder.end()
+            await trio.sleep(10 * well_known_port.RETRY_INTERVAL_SECONDS)
+            holder.stop()
     assert caplog.messages == []
 
 
-async def test_a_process_of_the_other_application_takes_its_port_over_first(
+async def test_other_application_gets_a_grace_period_to_reclaim_its_port(
     application, port, autojump_clock
 ):
     holder = Holder(application, port)
     async with trio.open_nursery() as nursery:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as former:
-            former.bind(port)
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as previous:
+            previous.bind(port)
             nursery.start_soon(holder.run)
-            await trio.sleep(10 * common_port.LOOK)
-        await trio.sleep(1.9 * common_port.LOOK)  # the time that its next process may take
+            await trio.sleep(10 * well_known_port.RETRY_INTERVAL_SECONDS)
+        # Wait about as long as the other application may need to take over its port.
+        await trio.sleep(1.9 * well_known_port.RETRY_INTERVAL_SECONDS)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as later:
             later.bind(port)
-            await trio.sleep(10 * common_port.LOOK)
-            assert not holder.common.is_open
-        await test_node.until(lambda: holder.common.is_open)
-        holder.end()
+            await trio.sleep(10 * well_known_port.RETRY_INTERVAL_SECONDS)
+            assert not holder.listener.is_open
+        await test_node.until(lambda: holder.listener.is_open)
+        holder.stop()
 
 
-async def test_a_call_is_answered_from_the_port_that_it_went_to(application, port):
-    """A firewall lets in nothing else, and neither does a socket that is connected."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as caller:
-        caller.connect(port)
-        caller.setblocking(False)
-        peer = a_peer(address=Address(*caller.getsockname()))
+async def test_join_response_is_sent_from_the_well_known_port(application, port):
+    """Firewalls and connected sockets drop responses from any other port."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as joiner:
+        joiner.connect(port)
+        joiner.setblocking(False)
+        peer = make_peer(address=Address(*joiner.getsockname()))
         peer.start(0, [port])
-        (call,) = [effect for effect in peer.effects() if isinstance(effect, Transmit)]
-        async with Node(test_node.config("called")) as called, trio.open_nursery() as nursery:
-            holder = Holder(application, port, called._driver.receive_call)
+        (request,) = [effect for effect in peer.effects() if isinstance(effect, Transmit)]
+        async with Node(test_node.config("called")) as seed, trio.open_nursery() as nursery:
+            holder = Holder(application, port, seed._driver.receive_call)
             nursery.start_soon(holder.run)
-            await test_node.until(lambda: holder.common.is_open)
-            caller.send(call.datagram)
+            await test_node.until(lambda: holder.listener.is_open)
+            joiner.send(request.datagram)
             with trio.fail_after(10):
                 while len(peer.members()) < 2:
-                    await trio.lowlevel.wait_readable(caller)
-                    peer.receive(caller.recv(65536), port, 1)
-            holder.end()
-            assert called.address in {member.address for member in peer.members()}
+                    await trio.lowlevel.wait_readable(joiner)
+                    peer.receive(joiner.recv(65536), port, 1)
+            holder.stop()
+            assert seed.address in {member.address for member in peer.members()}

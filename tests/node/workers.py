@@ -1,4 +1,4 @@
-"""Processes of one application, as tests of `Config.local` start them."""
+"""Worker processes for tests of `Config.local`."""
 
 import json
 import os
@@ -8,7 +8,7 @@ import subprocess
 import sys
 from tempfile import TemporaryDirectory
 
-from coterie.node.local_group.runtime_dirs import group_folders
+from coterie.node.local_group.runtime_dirs import group_directories
 from tests.node.waiting import until
 
 PROGRAM = """
@@ -28,43 +28,45 @@ trio.run(main)
 """
 
 
-FORKS = f"""
+FORK_SERVER = f"""
 import os, signal, sys
 import coterie.node.node
-signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # so that none waits for its parent when it has ended
-while place := sys.stdin.readline().strip():
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reap the children automatically.
+while directory := sys.stdin.readline().strip():
     if child := os.fork():
         print(child, flush=True)
         continue
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    os.dup2(os.open(place + "/in", os.O_RDONLY), 0)
-    os.dup2(os.open(place + "/out", os.O_WRONLY), 1)
+    os.dup2(os.open(directory + "/in", os.O_RDONLY), 0)
+    os.dup2(os.open(directory + "/out", os.O_WRONLY), 1)
     sys.argv[1:] = [sys.stdin.readline()]
     exec({PROGRAM!r})
     break
 """
-"""Starts workers that need not import the package, which is most of the work of a start."""
+"""A fork server. Its workers skip importing the package, which dominates their startup time."""
 
 
 class Forked:
-    """A process of `FORKS`, with as much of `Popen` as a worker needs."""
+    """A child of the fork server, with the subset of `Popen` that `Worker` needs."""
 
     def __init__(self, forks, settings):
-        with TemporaryDirectory() as place:
+        with TemporaryDirectory() as directory:
             for name in ("in", "out"):
-                os.mkfifo(f"{place}/{name}")
-            print(place, file=forks.stdin, flush=True)
+                os.mkfifo(f"{directory}/{name}")
+            print(directory, file=forks.stdin, flush=True)
             self.pid = int(forks.stdout.readline())
-            self.stdin, self.stdout = open(f"{place}/in", "w"), open(f"{place}/out")  # noqa: SIM115
+            self.stdin, self.stdout = open(f"{directory}/in", "w"), open(f"{directory}/out")  # noqa: SIM115
         print(settings, file=self.stdin, flush=True)
 
     def kill(self):
-        if not self.stdout.closed:  # else another process may have its number
+        # After `wait`, the PID may belong to another process.
+        if not self.stdout.closed:
             os.kill(self.pid, signal.SIGKILL)
 
     def wait(self):
         if not self.stdout.closed:
-            until(self._is_gone)  # its locks and ports are free then
+            # Once the process is gone, its locks and ports are free.
+            until(self._is_gone)
             self.stdout.close()
             self.stdin.close()
 
@@ -83,7 +85,7 @@ class Forked:
 
 
 class Worker:
-    """A process with a node, which answers questions about it."""
+    """A process that runs a node and reports its state on request."""
 
     def __init__(self, application, env=None, within=(), forks=None, **settings):
         settings = json.dumps({"application": application} | settings)
@@ -95,8 +97,8 @@ class Worker:
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env,
         )  # fmt: skip
 
-    def ask(self, question="read"):
-        self._process.stdin.write(f"{question}\n")
+    def ask(self, command="read"):
+        self._process.stdin.write(f"{command}\n")
         self._process.stdin.flush()
         return json.loads(self._process.stdout.readline())
 
@@ -122,10 +124,10 @@ class Worker:
 
 
 def clean_up(application):
-    for folder in group_folders(application):
-        shutil.rmtree(folder, ignore_errors=True)
+    for directory in group_directories(application):
+        shutil.rmtree(directory, ignore_errors=True)
 
 
-def meet(workers):
-    """Return when each sees all."""
+def wait_for_full_membership(workers):
+    """Wait until every worker sees all workers as alive."""
     until(lambda: all(len(worker.alive) == len(workers) for worker in workers), 90)

@@ -1,4 +1,4 @@
-"""Who cannot reach whom: what members say of it, and what is made of that."""
+"""Tests for reachability responses and how they are combined."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from coterie.gossip.wire.user_messages import MAX_PAYLOAD
 from coterie.node.diagnosis.reachability import gather_reachability, unreached_payload
 from coterie.node.messaging import Answers
 
-LONG = {f"{'a long name' * 5}-{number:04}": number % 2 == 0 for number in range(500)}
+MANY_UNREACHED = {f"{'a long name' * 5}-{number:04}": number % 2 == 0 for number in range(500)}
 
 
-def said(answers: dict[str, Any], silent: tuple[str, ...] = ()) -> dict[str, Any]:
-    """What is gathered from these answers, by a member that does not reach bob."""
+def gather(answers: dict[str, Any], silent: tuple[str, ...] = ()) -> dict[str, Any]:
+    """Combine `answers` on a member that cannot reach bob."""
     query = Answers()
     for name, payload in answers.items():
         query.answered(QueryAnswered(1, name, payload))
@@ -24,16 +24,16 @@ def said(answers: dict[str, Any], silent: tuple[str, ...] = ()) -> dict[str, Any
     return trio.run(gather_reachability, "me", {"bob": True}, query)
 
 
-def test_an_answer_fits_a_datagram_and_says_how_many_it_has_no_room_for() -> None:
-    for unreached in ({}, {"sue": False}, LONG, {"é" * 32: True}):
+def test_response_fits_a_datagram_and_counts_omitted_members() -> None:
+    for unreached in ({}, {"sue": False}, MANY_UNREACHED, {"é" * 32: True}):
         answer = unreached_payload(unreached)
         assert len(pack(normalise(answer))) <= MAX_PAYLOAD
         assert len(answer) - 1 + answer[-1] == len(unreached)
-    assert len(unreached_payload(LONG)) > 10
+    assert len(unreached_payload(MANY_UNREACHED)) > 10
 
 
-def test_what_all_say_is_put_together_and_our_own_word_counts_once() -> None:
-    content = said(
+def test_responses_are_combined_without_duplicating_the_local_rows() -> None:
+    content = gather(
         {"me": unreached_payload({"bob": True}), "sue": unreached_payload({"bob": False})}, ("joe",)
     )
     assert content == {
@@ -46,14 +46,16 @@ def test_what_all_say_is_put_together_and_our_own_word_counts_once() -> None:
     }
 
 
-def test_who_reaches_nobody_of_many_is_not_taken_for_one_who_reaches_all() -> None:
-    content = said({"sue": unreached_payload(LONG)})
+def test_truncated_response_reports_the_number_omitted() -> None:
+    content = gather({"sue": unreached_payload(MANY_UNREACHED)})
     assert content["more"]["sue"] == 500 - len(
         [r for r in content["unreached"] if r["from"] == "sue"]
     )
 
 
-def test_nonsense_is_passed_over() -> None:
+def test_malformed_responses_are_ignored() -> None:
     for payload in (None, 7, [], [7, "x", [1, 2], ["bob"], {}], [-1], [True], {"a": 1}):
-        assert said({"sue": payload})["unreached"] == [{"from": "me", "to": "bob", "others": True}]
-        assert said({"sue": payload})["more"] == {}
+        assert gather({"sue": payload})["unreached"] == [
+            {"from": "me", "to": "bob", "others": True}
+        ]
+        assert gather({"sue": payload})["more"] == {}

@@ -1,4 +1,4 @@
-"""Spans of what users ask, as they arrive at a receiver of OTLP."""
+"""Tests for the OpenTelemetry spans of nodes and agents."""
 
 import asyncio
 import http.server
@@ -27,7 +27,7 @@ LOAD = f"{sys.executable} -c 'print(7)'"
 
 
 class Receiver(http.server.BaseHTTPRequestHandler):
-    """Takes in spans, by their names."""
+    """An OTLP endpoint that collects spans by name."""
 
     spans = None
 
@@ -61,11 +61,12 @@ def receiver():
 
 @contextmanager
 def tracing_agent(port, *options):
-    """An agent that sends its spans to a port, and a client of it."""
+    """Run an agent that exports spans to `port`, and yield the process and a client."""
     command = [sys.executable, "-P", "-m", "coterie", "agent", "--dev", "--traces", *options]
     environment = os.environ | {
         "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{port}",
-        "OTEL_BSP_SCHEDULE_DELAY": "60000",  # they are sent when the agent ends
+        # With this delay, the spans are exported only at shutdown.
+        "OTEL_BSP_SCHEDULE_DELAY": "60000",
     }
     with subprocess.Popen(
         [*command, "--http", "127.0.0.1:0", "--name", "traced"],
@@ -73,10 +74,10 @@ def tracing_agent(port, *options):
         text=True,
         env=environment,
     ) as agent:
-        said = ""
-        while not (ready := re.search("http=(.*)", said)):
-            said = agent.stderr.readline()
-            assert said, "the agent has ended"
+        line = ""
+        while not (ready := re.search("http=(.*)", line)):
+            line = agent.stderr.readline()
+            assert line, "the agent exited"
         with Client(ready[1]) as client:
             yield agent, client
         agent.terminate()
@@ -85,7 +86,7 @@ def tracing_agent(port, *options):
 
 
 @pytest.mark.slow
-def test_requests_and_what_they_cause_arrive_within_the_trace_of_the_client(receiver):
+def test_request_spans_and_their_children_join_the_client_trace(receiver):
     with tracing_agent(receiver.server_port, "--on-query", f"load={LOAD}") as (_, client):
         headers = {"traceparent": f"00-{TRACE}-{PARENT}-01"}
         path = ("v1", "counters", "my-name")
@@ -116,8 +117,8 @@ def test_requests_and_what_they_cause_arrive_within_the_trace_of_the_client(rece
 
 
 @pytest.mark.long
-def test_a_receiver_that_is_gone_does_not_keep_an_agent_from_ending(receiver):
-    """The exporter itself tries for ten seconds."""
+def test_unreachable_collector_does_not_block_shutdown(receiver):
+    """The exporter retries for ten seconds, so the agent must exit without waiting for it."""
     receiver.socket.close()
     with tracing_agent(receiver.server_port) as (agent, client):
         client.get("v1", "members")
@@ -127,7 +128,7 @@ def test_a_receiver_that_is_gone_does_not_keep_an_agent_from_ending(receiver):
 
 @pytest.fixture
 def provider(monkeypatch):
-    """The provider of a program, which keeps the spans in its `exporter`."""
+    """An application's tracer provider, which records spans in its `exporter`."""
     provider = TracerProvider(shutdown_on_exit=False)
     provider.exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(provider.exporter))
@@ -135,7 +136,7 @@ def provider(monkeypatch):
     return provider
 
 
-def test_a_node_in_a_thread_of_its_own_records_the_same(provider):
+def test_threaded_nodes_record_spans(provider):
     with BlockingNode(config("one", traces=True)) as node:
         node.sync(acks=1, timeout=5)
         assert list(node.query("load", timeout=0.1)) == []
@@ -149,7 +150,7 @@ def test_a_node_in_a_thread_of_its_own_records_the_same(provider):
     assert names == ["sync", "query load", "sync"]
 
 
-async def test_an_embedded_node_uses_the_provider_of_its_program(provider):
+async def test_embedded_node_uses_the_application_tracer_provider(provider):
     async with Node(config("one")) as node:
         tracing.trace_calls(node)
         node.answer("load", lambda _: 7)
@@ -175,7 +176,7 @@ async def test_an_embedded_node_uses_the_provider_of_its_program(provider):
     assert [span.attributes.get("error.type") for span in syncs] == [None, "SyncTimeout"]
 
 
-def test_a_node_without_traces_imports_nothing_of_it():
+def test_opentelemetry_is_not_imported_without_traces():
     program = """
 import sys
 import coterie.agent.daemon, coterie.agent.server.application

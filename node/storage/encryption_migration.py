@@ -1,0 +1,93 @@
+"""Migrates a database to encryption at rest, or from one disk key to another.
+
+The migration runs at startup whenever the first disk key is not the key that the database was
+written with. One transaction replaces all records, but the old contents survive in free pages and
+in the write-ahead log until the database is vacuumed and checkpointed. Two fields of the SQLite
+header record the progress, so that the next start finishes an interrupted migration:
+
+    application_id   the ID of the key that encrypted the records, or 0 for plaintext
+    user_version     1 while remnants of the old records may exist, otherwise 0
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from itertools import chain
+from pathlib import Path
+
+from coterie.node.storage import checksum
+from coterie.node.storage.checksum import Checksum
+from coterie.node.storage.encryption import DiskKey
+from coterie.node.storage.records import (
+    IN_USE_KEY,
+    INSERT,
+    MAX_ROWS_PER_STATEMENT,
+    batches,
+    file_id_of,
+    read_verified,
+    stored_key_id,
+)
+
+DOWNGRADE_GUARD = ("sealed", "with a disk key")
+"""A record of type text. Releases without encryption at rest accept only bytes, so they refuse to
+open the database instead of adding plaintext records to it."""
+
+
+def read_and_migrate(
+    database: sqlite3.Connection, file_id: tuple[int, int], keys: Sequence[DiskKey]
+) -> tuple[dict[bytes, bytes], Checksum]:
+    """Read all records as `read_verified` does, and encrypt them with the first of `keys`, if any.
+
+    Returns the records and their checksum after the migration.
+    """
+    records, current = read_verified(database, file_id, keys)
+    if keys and not _is_migrated(database, keys[0]):
+        current = _reencrypt(database, file_id, keys[0], records)
+    return records, current
+
+
+def encrypt_legacy_database(path: Path, keys: Sequence[DiskKey]) -> None:
+    """Migrate the copy of the database that is kept for a downgrade to 0.1.0, if it exists."""
+    if keys and path.exists():
+        with closing(sqlite3.connect(path, isolation_level=None)) as database:
+            if not _is_migrated(database, keys[0]):
+                read_and_migrate(database, file_id_of(path), keys)
+
+
+def _is_migrated(database: sqlite3.Connection, key: DiskKey) -> bool:
+    """Return whether all data in the database, including free pages, is encrypted with `key`."""
+    (has_remnants,) = database.execute("PRAGMA user_version").fetchone()
+    return stored_key_id(database) == key.id and not has_remnants
+
+
+def _reencrypt(
+    database: sqlite3.Connection,
+    file_id: tuple[int, int],
+    key: DiskKey,
+    records: Mapping[bytes, bytes],
+) -> Checksum:
+    """Replace the whole table with `records` encrypted with `key`, and return the new checksum."""
+    execute = database.execute
+    rows = key.seal({name: value for name, value in records.items() if name != IN_USE_KEY})
+    total = checksum.sum_encrypted([value for value in rows.values() if value])
+    updated = Checksum(total, b"", file_id)
+    metadata: list[tuple[object, object]] = [DOWNGRADE_GUARD, (checksum.RECORD, updated.encode())]
+    if IN_USE_KEY in records:
+        metadata.append((IN_USE_KEY, b""))
+    execute("PRAGMA secure_delete=ON")
+    execute("PRAGMA temp_store=MEMORY")
+    with database:
+        execute("BEGIN IMMEDIATE")
+        execute("DELETE FROM records")
+        for batch in batches([*sorted(rows.items()), *metadata], MAX_ROWS_PER_STATEMENT):
+            execute(f"{INSERT} {', '.join(['(?, ?)'] * len(batch))}", list(chain(*batch)))
+        execute(f"PRAGMA application_id={key.id}")
+        execute("PRAGMA user_version=1")
+    execute("VACUUM")
+    # A concurrent reader can block the checkpoint. The flag then stays set for the next start.
+    is_busy, _, _ = execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+    if not is_busy:
+        execute("PRAGMA user_version=0")
+    return updated

@@ -1,0 +1,101 @@
+"""Low-level access to the `records` table, shared by `disk.py` and `encryption_migration.py`."""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from coterie.node.storage import checksum
+from coterie.node.storage.checksum import Checksum, TornCopyError
+from coterie.node.storage.encryption import ROW_KEY_BYTES, DiskKey, find_key
+
+T = TypeVar("T")
+
+DELETE = "DELETE FROM records WHERE key IN"
+INSERT = "INSERT OR REPLACE INTO records VALUES"
+
+IN_USE_KEY = b"\0open"
+"""The key of a marker record that exists while a node has the database open. The checksum does not
+cover it."""
+
+MAX_ROWS_PER_STATEMENT = 256
+"""Larger statements save little time and use more memory."""
+
+DECRYPT_BATCH_ROWS = 1000
+"""The number of rows fetched at a time, which bounds the ciphertext held in memory."""
+
+
+def batches(rows: Sequence[T], max_size: int) -> Iterator[Sequence[T]]:
+    """Split `rows` into batches for multi-row SQL statements.
+
+    The `sqlite3` module reacquires the GIL after each statement, which takes up to 5 ms while
+    another thread is busy, so one statement per row could take minutes. Batch sizes are powers of
+    two because the module caches a prepared statement for each size.
+    """
+    start = 0
+    while remaining := len(rows) - start:
+        size = 1 << min(remaining, max_size).bit_length() - 1
+        yield rows[start : start + size]
+        start += size
+
+
+def file_id_of(path: Path) -> tuple[int, int]:
+    """Return the device and inode of `path`, which change when the file is replaced or copied."""
+    status = path.stat()
+    return status.st_dev, status.st_ino
+
+
+def stored_key_id(database: sqlite3.Connection) -> int:
+    """Return the ID of the key that encrypted the records, or 0 if they are plaintext."""
+    (key_id,) = database.execute("PRAGMA application_id").fetchone()
+    return int(key_id)
+
+
+def read_verified(
+    database: sqlite3.Connection, file_id: tuple[int, int], keys: Sequence[DiskKey]
+) -> tuple[dict[bytes, bytes], Checksum]:
+    """Read all records, decrypting them if necessary, and return them with their checksum.
+
+    Raises `TornCopyError` if the file, identified by `file_id`, is an inconsistent copy, and
+    `MissingKeyError` if the records are encrypted with a key that is not in `keys`.
+    """
+    key = find_key(stored_key_id(database), keys)
+    if key is None:
+        records = dict(database.execute("SELECT key, value FROM records ORDER BY key"))
+        if {*map(type, records), *map(type, records.values())} - {bytes}:
+            raise sqlite3.DatabaseError("a record has a key or value that is not bytes")
+        stored, in_use = records.pop(checksum.RECORD, None), records.pop(IN_USE_KEY, None)
+        epoch = records.get(checksum.EPOCH_KEY, b"")
+        actual = Checksum(checksum.sum_records(records), epoch, file_id)
+    else:
+        select = "SELECT key, value FROM records WHERE key IN (?, ?)"
+        metadata = dict(database.execute(select, (checksum.RECORD, IN_USE_KEY)))
+        stored, in_use = metadata.get(checksum.RECORD), metadata.get(IN_USE_KEY)
+        records, total = _decrypt_all(database, key)
+        actual = Checksum(total, b"", file_id)
+    if in_use is not None:
+        records[IN_USE_KEY] = in_use
+    was_copied = actual.verify(stored)
+    if was_copied:
+        # The checksum misses stale pages that hold no record, such as the free list. With a stale
+        # free list, later writes would overwrite live records.
+        (result,) = database.execute("PRAGMA quick_check(1)").fetchone()
+        if result != "ok":
+            raise TornCopyError(f"the database was copied while a node was writing to it: {result}")
+    return records, actual
+
+
+def _decrypt_all(database: sqlite3.Connection, key: DiskKey) -> tuple[dict[bytes, bytes], int]:
+    """Return all decrypted records, in arbitrary order, and the sum of their ciphertexts."""
+    rows = database.execute("SELECT value FROM records WHERE length(key) = ?", (ROW_KEY_BYTES,))
+    records, total = dict[bytes, bytes](), 0
+    try:
+        while batch := [value for (value,) in rows.fetchmany(DECRYPT_BATCH_ROWS)]:
+            total += checksum.sum_encrypted(batch)
+            records.update(key.open(batch))
+    except (TypeError, struct.error):
+        raise sqlite3.DatabaseError("the encrypted database has an unencrypted record") from None
+    return records, total
