@@ -16,14 +16,14 @@ from typing import Any
 
 from coterie.crdt import Store
 from coterie.crdt.mutation_lock import REFUSED, changes
-from coterie.node.node_lock import Door, SharedDoor, uninterrupted
+from coterie.node.node_lock import NodeLock, SharedNodeLock, uninterrupted
 
 
 @uninterrupted
 class Batch(AbstractContextManager[None]):
     """A batch of a store, whose begin and end are steps of its node."""
 
-    def __init__(self, door: Door, batch: AbstractContextManager[None]) -> None:
+    def __init__(self, door: NodeLock, batch: AbstractContextManager[None]) -> None:
         self._door = door
         self._batch = batch
 
@@ -44,7 +44,10 @@ class Batch(AbstractContextManager[None]):
 def _running_loop() -> Any:
     """The loop of this thread, if it is one of asyncio: which is not imported for that."""
     asyncio = sys.modules.get("asyncio")
-    return None if asyncio is None else asyncio._get_running_loop()
+    try:
+        return None if asyncio is None else asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 def _task() -> object:
@@ -53,7 +56,7 @@ def _task() -> object:
 
 
 @contextmanager
-def batch_in_turn(door: SharedDoor, store: Callable[[], Store]) -> Iterator[None]:
+def batch_in_turn(door: SharedNodeLock, store: Callable[[], Store]) -> Iterator[None]:
     """A batch of a node in a thread of its own, whose turn begins when the block ends."""
     waited = False
 
@@ -61,7 +64,7 @@ def batch_in_turn(door: SharedDoor, store: Callable[[], Store]) -> Iterator[None
         nonlocal waited
         waited = True
         opened.work()
-        door.own.release()
+        door.mutex.release()
 
     with door.held():
         opened = store()
@@ -73,6 +76,6 @@ def batch_in_turn(door: SharedDoor, store: Callable[[], Store]) -> Iterator[None
                 yield
         finally:
             if waited:
-                door.own.acquire()
+                door.mutex.acquire()
             elif soon is not None:
                 soon.cancel()

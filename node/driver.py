@@ -24,11 +24,11 @@ import trio
 from coterie.gossip import Address, Effect, Peer, Persist, Transmit
 from coterie.gossip.effects import CallAgain
 from coterie.node.durations import NS
-from coterie.node.join_port_rotation import FreshPorts
+from coterie.node.join_port_rotation import JoinPortRotator
 from coterie.node.log_events import log_event
 from coterie.node.network.error_queue import name_of
 from coterie.node.network.udp import is_loopback
-from coterie.node.node_lock import Door, uninterrupted
+from coterie.node.node_lock import NodeLock, uninterrupted
 from coterie.node.storage.disk import Disk
 from coterie.node.system import Machine, Socket
 
@@ -62,7 +62,7 @@ step takes less, so most of the time is left to the program.
 NO_WAY = (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL)
 """Errors by which a machine says that nothing leads from our address to another."""
 
-PACE = 0.002
+WRITE_COALESCE_SECONDS = 0.002
 """Seconds between two looks at what is written: writes in between are sent and saved together, and
 cost their callers no switch."""
 
@@ -89,7 +89,7 @@ class Driver:
         disk: Disk | None,
         blocked: AbstractSet[Address],
         notify: Callable[[Any], None],
-        door: Door,
+        door: NodeLock,
     ) -> None:
         self.peer = peer
         self._door = door
@@ -103,7 +103,7 @@ class Driver:
         self._blocked = blocked
         self._notify = notify
         self._effects: deque[Effect] = deque()
-        self.fresh_ports = FreshPorts(machine, sock, self._receive_aside)
+        self.join_port_rotator = JoinPortRotator(machine, sock, self._receive_aside)
         self._foreign: set[Address] = set()
         self._silent_until = -math.inf
         """When the log may say again that the socket's address is lost."""
@@ -126,13 +126,13 @@ class Driver:
         held = self._held_when_ready
         return self._disk is None or (held is not None and self._disk.has_saved(held))
 
-    async def receive(self) -> None:
+    async def run_receiver(self) -> None:
         """Take in datagrams for ever."""
         while True:
             await self.machine.readable(self.sock)
             self.drain()
 
-    async def keep_time(self) -> None:
+    async def run_timer(self) -> None:
         """Wake the peer whenever it is due, for ever."""
         while True:
             self._due = self.peer.next_wake
@@ -146,35 +146,35 @@ class Driver:
             # A write alone judges nobody, so nothing that has arrived need be read before.
             now = clock()
             if self.peer.is_due(now):
-                now = await self.catch_up()
-            self.do(self.peer.wake, now)
+                now = await self.drain_backlog()
+            self.apply(self.peer.wake, now)
 
-    async def tell_saved(self, disk: Disk) -> None:
+    async def report_saved_records(self, disk: Disk) -> None:
         """Tell the peer what is on the disk, for ever."""
         while True:
             await self._has_to_tell.wait()
             await disk.flush()
             while self._to_tell and disk.has_saved(self._to_tell[0]):
                 self._to_tell.popleft()
-                self.do(self.peer.saved, clock())
+                self.apply(self.peer.saved, clock())
             if not self._to_tell:
                 self._has_to_tell = trio.Event()
 
     def wake(self) -> None:
-        """Have the peer woken: a value was written. One in `PACE` is enough."""
-        at = self._woke + PACE
+        """Have the peer woken: a value was written. One in `WRITE_COALESCE_SECONDS` is enough."""
+        at = self._woke + WRITE_COALESCE_SECONDS
         if trio.current_time() >= at:
             self._woken.set()
         else:
             self._look_at = at
             self._sleep.deadline = min(self._sleep.deadline, at)
 
-    async def news(self, timeout: float) -> None:
+    async def wait_for_datagrams(self, timeout: float) -> None:
         """Return when datagrams were taken in, or after so many seconds."""
         with trio.move_on_after(timeout):
             await self._received.wait()
 
-    async def catch_up(self) -> int:
+    async def drain_backlog(self) -> int:
         """Take in everything that has arrived, and return the time by which it had.
 
         After this process was stopped, or the program blocked the event loop, a socket full of
@@ -190,18 +190,18 @@ class Driver:
             await trio.lowlevel.checkpoint()
         return now
 
-    def do(self, function: Callable[P, R], /, *args: P.args, **named: P.kwargs) -> R:
+    def apply(self, function: Callable[P, R], /, *args: P.args, **named: P.kwargs) -> R:
         """Have the peer do something, as a step, and carry out what follows from it."""
-        return self._door.work(self._do, partial(function, *args, **named))
+        return self._door.run_locked(self._apply, partial(function, *args, **named))
 
-    def _do(self, function: Callable[[], R]) -> R:
+    def _apply(self, function: Callable[[], R]) -> R:
         result = function()
         self.perform()
         return result
 
     def drain(self) -> bool:
         """Take in up to `DATAGRAMS_AT_ONCE`, and return whether the socket is empty now."""
-        return self._door.work(self._drain)
+        return self._door.run_locked(self._drain)
 
     def _drain(self) -> bool:
         taken, emptied, now = 0, False, clock()
@@ -232,7 +232,7 @@ class Driver:
     def _receive_aside(self, datagram: bytes, source: Address) -> None:
         """Take in the answer to a call from a fresh port."""
         if source not in self._blocked:
-            self.do(self.peer.receive, datagram, source, clock(), aside=True)
+            self.apply(self.peer.receive, datagram, source, clock(), aside=True)
 
     def receive_call(
         self, sock: socket, datagram: bytes, source: Address, *, elsewhere: bool = False
@@ -244,7 +244,7 @@ class Driver:
         but answers from the port that it called. From then on it calls our own port.
         """
         if source not in self._blocked and source != self.peer.address:
-            self._door.work(self._receive_call, sock, datagram, source, elsewhere)
+            self._door.run_locked(self._receive_call, sock, datagram, source, elsewhere)
 
     def _receive_call(
         self, sock: socket, datagram: bytes, source: Address, elsewhere: bool
@@ -309,7 +309,7 @@ class Driver:
         if effect.destination in self._blocked:
             return
         if type(effect) is CallAgain:
-            self.fresh_ports.call(effect)
+            self.join_port_rotator.call(effect)
         for again in (True, False):
             try:
                 self.sock.sendto(effect.datagram, effect.destination)

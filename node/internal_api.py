@@ -13,8 +13,10 @@ import trio
 
 from coterie.gossip import Member, Peer
 from coterie.node.config import checked_tags
+from coterie.node.coordination.handles import runtime_of
 from coterie.node.key_derivation import cluster_key
-from coterie.node.node import AnyReader, Node
+from coterie.node.node import Node
+from coterie.node.runtime import AnyReader
 from coterie.node.storage.backup import Restored
 from coterie.node.storage.capacity import limits_of
 from coterie.node.storage.disk import Disk
@@ -22,48 +24,51 @@ from coterie.node.storage.disk import Disk
 
 def peer(node: Node) -> Peer:
     """The protocol of this member, to be read; `NodeClosed` when the node was never started."""
-    return node._started()
+    return runtime_of(node).started_peer()
 
 
 def active_peer(node: Node) -> Peer:
     """The same, to be changed as well; `NodeClosed` also when the node has left."""
-    return node._active()
+    return runtime_of(node).active_peer()
 
 
 def looking(node: Node) -> AbstractContextManager[None]:
     """For calls in the node's thread that do not wait: the node sees at the end what they changed,
     and need not be woken as by a signal handler.
     """
-    return node._door.looking()
+    return runtime_of(node).lock.coalesce_wakeups()
 
 
 async def news(node: Node, timeout: float) -> None:
     """Return when datagrams were taken in, or after so many seconds."""
-    await node._driver.news(timeout)
+    await runtime_of(node).driver.wait_for_datagrams(timeout)
 
 
 def until_left(node: Node, reader: AnyReader) -> AnyReader:
     """The reader, which ends when the node leaves."""
-    return node._read(reader)
+    return runtime_of(node).subscribe(reader)
 
 
 def change_settings(node: Node, settings: Mapping[str, Any]) -> None:
     """Use these settings of those that can change while a node runs. Tags that were set meanwhile
     stay. `ConfigError`, and nothing changes, when there are too many then.
     """
-    store = node._active().store
+    runtime = runtime_of(node)
+    store = runtime.active_peer().store
     if "tags" in settings:
         former, new = node.config.tags.items(), settings["tags"].items()
-        node._set_tags(checked_tags(dict(node.tags.items() - (former - new)) | dict(new - former)))
+        runtime.set_tags(
+            checked_tags(dict(node.tags.items() - (former - new)) | dict(new - former))
+        )
     node.config = replace(node.config, **settings)
-    store.limits = limits_of(node.config, store, node._disk, lambda: peer(node).shards.size)
+    store.limits = limits_of(node.config, store, runtime.disk, lambda: peer(node).shards.size)
     if {"services", "checks"} & settings.keys():
         node.services.follow_settings(node.config.services, node.config.checks)
 
 
 def change_next_secret(node: Node, secret: bytes) -> str:
     """The settings have another secret, for the next start. Returns what is wrong with it."""
-    keys = node._active().keys
+    keys = runtime_of(node).active_peer().keys
     new = keys.secret = cluster_key(secret, node.config.cluster)
     if new in keys.ring.secrets:
         return ""
@@ -77,7 +82,7 @@ def change_next_secret(node: Node, secret: bytes) -> str:
 
 def common_ports(node: Node) -> tuple[int, ...]:
     """Where other machines call this node's application; none if they do not."""
-    return node._ports or ()
+    return runtime_of(node).well_known_ports or ()
 
 
 # Members.
@@ -87,7 +92,7 @@ def unheard(node: Node) -> str:
     """Why this member may not know yet what the others offer; empty when it knows. After a restart
     it does not until one of those has returned that did not leave.
     """
-    readiness, peer = node.readiness, node._started()
+    readiness, peer = node.readiness, runtime_of(node).started_peer()
     if not readiness.ready:
         return readiness.reason
     absent = () if peer.running() else peer.absent()
@@ -98,9 +103,9 @@ async def silent(node: Node, addresses: Sequence[str], timeout: float) -> list[s
     """Those of the addresses that it was told to join at which no member has answered within so
     many seconds.
     """
-    behind = {text: (await node._seeds.resolve([text]))[0] for text in addresses}
+    behind = {text: (await runtime_of(node).seeds.resolve([text]))[0] for text in addresses}
     called = [address for found in behind.values() for address in found]
-    silent = {*await node._silent(called, timeout)}
+    silent = {*await runtime_of(node).unresponsive(called, timeout)}
     return [text for text, found in behind.items() if silent.issuperset(found)]
 
 
@@ -113,14 +118,14 @@ def members(node: Node) -> list[Member]:
 
 def leader(node: Node, name: str) -> tuple[Member, str] | None:
     """The member that leads under this name, and its term."""
-    found = node._active().elections.leader(name)
+    found = runtime_of(node).active_peer().elections.leader(name)
     member = None if found is None else peer(node).member(found[0])
     return None if found is None or member is None else (member, str(found[1]))
 
 
 def topics(node: Node) -> tuple[set[str], set[str]]:
     """The topics of the latest broadcasts, and of queries."""
-    return node._messaging.topics()
+    return runtime_of(node).messaging.topics()
 
 
 # Data.
@@ -143,17 +148,17 @@ async def digest(node: Node) -> str:
 
 def drop_some(node: Node, name: str) -> bool:
     """Remove a part of a large value, if it is one; whether it was."""
-    return node._drop_some(name)
+    return runtime_of(node).drop_slice(name)
 
 
 def disk(node: Node) -> Disk | None:
     """The disk, if there is a data directory."""
-    return node._disk
+    return runtime_of(node).disk
 
 
 def usage(node: Node) -> dict[str, int | None]:
     """The bytes that the data takes, and their limits; None where there is none."""
-    config, used = node.config, node._disk
+    config, used = node.config, runtime_of(node).disk
     return {
         "memory": peer(node).store.hashes.measure(),
         "memory_limit": config.memory_limit if isinstance(config.memory_limit, int) else None,
@@ -169,23 +174,23 @@ def records(node: Node) -> Mapping[bytes, bytes]:
 
 def save(node: Node, key: bytes, record: bytes | None) -> None:
     """Keep such a record, or delete it, in one transaction with the writes of the same step."""
-    peer(node)._persistence.pending.append((key, record))
+    peer(node).keep(key, record)
 
 
 def backup(node: Node) -> AsyncGenerator[bytes, None]:
     """The contents of a backup, block by block."""
-    return node._backup_contents()
+    return runtime_of(node).backup_contents()
 
 
 async def restore(node: Node, file: BinaryIO, *, undelete: bool, take_rights: bool) -> Restored:
     """`Node.restore` from a file of anybody: what would be unpickled is left out, unless a member
     with the secret of this cluster made the file.
     """
-    return await node._restore_from(file, undelete, take_rights, is_trusted=False)
+    return await runtime_of(node).restore(file, undelete, take_rights, is_trusted=False)
 
 
 def on_erase(node: Node, erase: Callable[..., Awaitable[None]]) -> None:
     """Call this function for what `Node.erase` erases, to do so with what is kept beside the node.
     Its arguments are the name, the key, and by name `prefix` and `names`.
     """
-    node._erase_beside = erase
+    runtime_of(node).on_erase = erase

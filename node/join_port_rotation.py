@@ -26,7 +26,7 @@ OPEN_FOR = 2.0
 """Seconds for which a port hears answers: longer than any round trip."""
 
 
-class FreshPorts:
+class JoinPortRotator:
     """Sends calls from fresh ports; `receive` takes what is answered there, and its sender."""
 
     def __init__(

@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Protocol
 
 import trio
 
@@ -17,13 +16,13 @@ from coterie.gossip.encryption.keyring_sync import Keys as PeerKeys
 from coterie.gossip.encryption.keyring_sync import secret_id
 from coterie.gossip.member import State, has_disk
 from coterie.node.config import secret_in
-from coterie.node.coordination.handles import OfNode, Part
-from coterie.node.driver import Driver, clock
+from coterie.node.coordination.handles import Handle
+from coterie.node.driver import clock
 from coterie.node.durations import check_timeout
 from coterie.node.errors import NodeError, SyncTimeout
 from coterie.node.key_derivation import as_key, cluster_key
 from coterie.node.log_events import log_event
-from coterie.node.storage.disk import Disk
+from coterie.node.runtime import Runtime
 
 log = logging.getLogger("coterie")
 
@@ -53,35 +52,18 @@ class Secret:
     """Those of them that have it in their settings, and start with it."""
 
 
-class WithKeys(OfNode, Protocol):
-    """The node, as its keys see it."""
-
-    _driver: Driver
-    _disk: Disk | None
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def _has_own_secret(self) -> bool: ...
-
-    def members(self) -> tuple[Member, ...]: ...
-
-    def _save_now(self) -> None: ...
-
-
-class Keys(Part):
+class Keys(Handle):
     """The secrets with which members get into the cluster."""
 
-    _node: Callable[[], WithKeys]
+    _runtime: Callable[[], Runtime]
 
     async def list(self) -> list[Secret]:
         """The valid secrets; none in a cluster that needs none."""
         keys = self._of_peer()
-        if not keys.ring.version and not self._node().config.secret_bytes:
+        if not keys.ring.version and not self._runtime().config.secret_bytes:
             return []
         settings = await self._settings(keys)
-        running = {self._node().name, *self._peer().running()}
+        running = {self._peer().name, *self._peer().running()}
         held = tuple(sorted(running - {*keys.others()}))
         return [
             Secret(id_, held, tuple(sorted(name for name in settings if settings[name] == id_)))
@@ -103,7 +85,7 @@ class Keys(Part):
             if len(keys.ring.secrets) >= SECRETS_MAX:
                 remedy = "remove one first"
                 raise NodeError(f"there are {SECRETS_MAX} valid secrets", remedy=remedy)
-            self._node()._do(keys.add, new, clock())
+            self._runtime().apply(keys.add, new, clock())
         await self._confirmed(keys, timeout, lambda: new in keys.ring.secrets)
         return secret_id(new).hex()
 
@@ -138,7 +120,7 @@ class Keys(Part):
             if configured := [name for name, known in settings.items() if known == id]:
                 remedy = "another secret in their settings, or --force"
                 raise _refused("these have it in their settings", configured, remedy)
-        self._node()._do(keys.remove, old, clock())
+        self._runtime().apply(keys.remove, old, clock())
         await self._confirmed(keys, timeout, lambda: old not in keys.ring.secrets)
 
     async def expel(
@@ -154,13 +136,14 @@ class Keys(Part):
         for name in names:
             if not isinstance(name, str):
                 raise TypeError(f"a name is a str, not {name!r}; try: expel(*names, secret=…)")
-        keys, node = self._of_peer(), self._node()
+        keys, runtime = self._of_peer(), self._runtime()
         new = await self._key(secret)
-        known = {each.name: each for each in (*node._active().absent(), *node.members())}
+        peer = self._peer()
+        known = {each.name: each for each in (*peer.absent(), *peer.members())}
         if not names:
             raise NodeError("nobody is named", remedy="the names of members")
         for name in names:
-            if name == node.name:
+            if name == peer.name:
                 remedy = "the same at another member"
                 raise NodeError("a member cannot expel itself", remedy=remedy)
             if name not in known:
@@ -178,7 +161,7 @@ class Keys(Part):
             raise _refused("these are on the same machine", beside, remedy)
         settings, id_ = await self._settings(keys, timeout), secret_id(new).hex()
         if not is_repeated:  # after a time-out
-            node._do(keys.expel, names, new, clock())
+            runtime.apply(keys.expel, names, new, clock())
         await self._confirmed(keys, timeout, lambda: new in keys.ring.secrets)
         return sorted(  # also those that do not answer just now
             claim.name
@@ -192,11 +175,11 @@ class Keys(Part):
         return self._peer().keys
 
     def _check_can_change(self) -> None:
-        node = self._node()
-        if not node.config.secret_bytes:
+        runtime = self._runtime()
+        if not runtime.config.secret_bytes:
             remedy = "coterie keygen > secret, and that file in the settings of all members"
             raise NodeError("this cluster has no secret that could change", remedy=remedy)
-        if node._has_own_secret:
+        if runtime.has_generated_secret:
             remedy = "a secret in the settings of all its processes"
             raise NodeError("the application made this cluster's secret itself", remedy=remedy)
 
@@ -214,7 +197,7 @@ class Keys(Part):
                 "the new secret is not one that `coterie keygen` printed",
                 extra=log_event("secret.weak"),
             )
-        return await trio.to_thread.run_sync(cluster_key, text, self._node().config.cluster)
+        return await trio.to_thread.run_sync(cluster_key, text, self._runtime().config.cluster)
 
     async def _check_all_can(self, keys: PeerKeys) -> None:
         """Members of earlier releases know one secret for ever. And where a disk is full, this node
@@ -225,35 +208,35 @@ class Keys(Part):
             raise NodeError("this member was expelled once", remedy=remedy)
         if earlier := keys.earlier():
             raise _refused("these run an earlier release", earlier, "upgrade them first")
-        node = self._node()
-        if node._disk is not None:
-            node._do(keys.save)
-            node._save_now()
-            await node._disk.flush()
+        runtime = self._runtime()
+        if runtime.disk is not None:
+            runtime.apply(keys.save)
+            runtime.wake_peer()
+            await runtime.disk.flush()
 
     async def _settings(self, keys: PeerKeys, timeout: float = TOLD) -> dict[str, str]:
         """The ids of the secrets in the settings of running members, as far as they tell."""
-        node = self._node()
-        node._do(keys.ask)
+        runtime = self._runtime()
+        runtime.apply(keys.ask)
         asked, end = trio.current_time(), trio.current_time() + min(timeout, TOLD)
         while keys.silent():
             if (now := trio.current_time()) >= end:
                 break
             if now >= asked + ASK_AGAIN:
-                node._do(keys.ask_again)
+                runtime.apply(keys.ask_again)
                 asked = now
-            await node._driver.news(LOOK)
-        own = {node.name: secret_id(keys.secret)}
+            await runtime.driver.wait_for_datagrams(LOOK)
+        own = {runtime.unlocked_peer().name: secret_id(keys.secret)}
         return {name: id_.hex() for name, id_ in (keys.settings | own).items()}
 
     async def _confirmed(self, keys: PeerKeys, timeout: float, counts: Callable[[], bool]) -> None:
         """Return when all running members have the keyring; `SyncTimeout` when that takes too long,
         `NodeError` when somebody else has changed it meanwhile.
         """
-        node = self._node()
+        runtime = self._runtime()
         with trio.move_on_after(max(0, timeout)):
             while counts() and keys.others():
-                await node._driver.news(LOOK)
+                await runtime.driver.wait_for_datagrams(LOOK)
         if not counts():
             what, why = "somebody else changed the secrets at once", "that change counts"
             raise NodeError(what, why=why, remedy="coterie keys list")

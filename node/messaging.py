@@ -225,7 +225,7 @@ class Messaging:
 
     # From the peer.
 
-    def notice(self, effect: gossip.UserEffect, peer: gossip.Peer) -> None:
+    def on_effect(self, effect: gossip.UserEffect, peer: gossip.Peer) -> None:
         """Hand an effect of the peer to the readers, queries or functions that it is for."""
         match effect:
             case gossip.UserEvent() | gossip.UserEventsLost():

@@ -1,26 +1,27 @@
-"""The one way of a program into a node.
+"""Serializes access to a node's state across tasks, threads, signal handlers and finalizers.
 
-A program calls its node from tasks and threads, but also from signal handlers and finalisers, which
-Python runs between any two steps of other code, perhaps of the node itself. So whatever looks at
-the state of a node, or changes it, is a *step* and goes through the node's `Door`; the node's own
-work does too (`Door.work`). A call
+Python can run a signal handler or a finalizer between any two bytecodes, including those of the
+node itself. Code that reads or changes a node's state therefore runs in a *critical section* of the
+node's lock, and so does the node's own work (`NodeLock.run_locked`). The lock handles a call
+according to its origin:
 
-* that interrupts a step of its own thread is put off: it is made when that step ends, in order, and
-  returns at once. One that only reads is made at once, and may see the node before that step. One
-  whose outcome counts is refused, and nothing has changed.
-* of another thread waits for its turn, where the node has a thread of its own (`SharedDoor`). A
-  node under the program's own trio refuses it.
-* in a forked process is refused, or starts that process's own node first.
-* that waits, like `sync`, is no step. While a thread waits there, its signal handlers call the node
-  as usual.
+* A call that interrupts a critical section of its own thread cannot wait for the section to end. A
+  mutation is deferred: the call returns immediately, and deferred mutations run in order when the
+  section ends. A read runs immediately and may see the state from before the section. A mutation
+  whose result the caller relies on raises an error and changes nothing.
+* A call from another thread waits if the node has its own thread (`SharedNodeLock`). A node that
+  runs in the application's trio loop rejects the call.
+* A call in a forked child is rejected, or first starts a new node for the child.
+* A call that waits, such as `sync`, is not a critical section. While a thread waits in such a call,
+  its signal handlers can use the node as usual.
 
-Ctrl-C is held back until a step ends, where trio runs (`uninterrupted`). Elsewhere `coterie.crdt`
-keeps each change of a value whole.
+Under trio, Ctrl-C is deferred until the critical section ends (`uninterrupted`). Elsewhere,
+`coterie.crdt` keeps each mutation of a value atomic.
 
-**Locks have one order:** the gate, the turn, the step. While one of them is held, no other lock is
-taken, not even one within trio or `threading`: a signal handler may have interrupted its holder,
-and want the turn. So a step only notes what others have to hear (`soon`), and they hear it when the
-turn was let go.
+**Lock order:** first the gate, then the mutex, then the critical section. No other lock may be
+acquired while any of the three is held, not even a lock inside trio or `threading`: a signal
+handler may have interrupted the holder of the other lock and be waiting for the mutex. A critical
+section therefore only queues its notifications (`call_soon`), and they run after it has ended.
 """
 
 from __future__ import annotations
@@ -35,98 +36,98 @@ from functools import wraps
 from threading import get_ident
 from types import FunctionType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakSet
 
 import trio
 
 from coterie.crdt import CrdtError
-from coterie.crdt.mutation_lock import REFUSED, Call
-from coterie.crdt.mutation_lock import Door as ValueDoor
+from coterie.crdt.mutation_lock import REFUSED, Call, Door
 from coterie.node.errors import ForkedError, NodeClosed, NodeError
+from coterie.node.private_apis import is_owned, protect_weakref_callbacks
 from coterie.node.real_clock import monotonic
 
-NONE: Mapping[str, Any] = {}
+NO_KWARGS: Mapping[str, Any] = {}
 
 T = TypeVar("T")
 P = ParamSpec("P")
 R = TypeVar("R")
 
-FORKED = 0
-"""Stands for the thread of a node in a forked child, where none has this number."""
+FORKED_THREAD_ID = 0
+"""The node's thread id in a forked child. No real thread has this id."""
 
-GIVE_WAY_SECONDS = 50e-6
-"""The pause between two looks whether the threads that wait have had their turns: they need about
-as long to wake up."""
+YIELD_POLL_SECONDS = 50e-6
+"""How often the node's thread checks whether the waiting threads have run. A thread needs about
+this long to wake up."""
 
-GIVE_WAY_SECONDS_MAX = 0.02
-"""The time that the node's thread leaves to them. On a busy machine it can take as long until a
-thread runs."""
+MAX_YIELD_SECONDS = 0.02
+"""Maximum time for which the node's thread yields to waiting threads. A busy host can take this
+long to schedule a thread."""
 
 
 class ValueClosed(NodeClosed, CrdtError):  # noqa: N818  (a state, like `NodeClosed`)
-    """A value was changed after its node had left: nothing was changed."""
+    """A value was modified after its node had left the cluster. The change was not applied."""
 
 
-class Door(ValueDoor):
-    """The door of a node that runs under the program's own trio: its thread alone may call."""
+class NodeLock(Door):
+    """The lock of a node that runs in the application's trio loop. It admits only that thread."""
 
     shared = False
-    """Whether several threads may."""
+    """Whether several threads may call the node."""
 
     def __init__(self) -> None:
         super().__init__()
         self.thread: int | None = None
-        """The thread that the node runs in; None while it does not run: then all may read it."""
-        self.release: Callable[[], None] = lambda: None
-        """Releases the port in a forked child, which may outlive the node."""
+        """The id of the node's thread. None while the node is stopped; any thread may read then."""
+        self.release_port: Callable[[], None] = lambda: None
+        """Closes the inherited socket in a forked child, which may outlive the node."""
         self.news = False
-        """Whether the node's thread has to look at what calls have changed."""
-        self.look: Callable[[], None] = lambda: None
-        """What it does then."""
+        """Whether callers have made changes that the node's thread has not processed yet."""
+        self.on_changes: Callable[[], None] = lambda: None
+        """Called in the node's thread to process the pending changes."""
         self._token: trio.lowlevel.TrioToken | None = None
-        self._told = False
-        """Whether it will."""
-        self._soon: deque[Callable[[], object]] = deque()
-        _doors.add(self)
+        self._wakeup_scheduled = False
+        self._callbacks: deque[Callable[[], object]] = deque()
+        _locks.add(self)
 
     def check(self) -> None:
-        """`NodeError` in any other thread, `ForkedError` in a forked process."""
+        """Raise `NodeError` in a foreign thread, or `ForkedError` in a forked child."""
         if get_ident() != self.thread and self.thread is not None:
-            if self.thread == FORKED:
-                raise forked()
+            if self.thread == FORKED_THREAD_ID:
+                raise forked_error()
             raise NodeError(
-                "the node runs in another thread, and nothing was changed",
-                remedy="trio.from_thread.run_sync(function), which calls it there,"
-                " or a BlockingNode, which all threads can call",
+                "cannot call the node from this thread, so nothing was changed",
+                remedy="use trio.from_thread.run_sync(function) to call it in its own thread,"
+                " or use a BlockingNode, which any thread can call",
             )
 
     @property
-    def mine(self) -> bool:
-        """Whether the node waits for this thread."""
+    def held_by_caller(self) -> bool:
+        """Whether the calling thread is blocking the node's thread."""
         return False
 
     def open(self) -> None:
-        """The node runs, in this thread."""
+        """Bind the lock to the calling thread, in which the node is starting."""
         self.thread, self._token = get_ident(), trio.lowlevel.current_trio_token()
-        self._told, self.news, self.look = False, False, lambda: None
-        self._soon.clear()  # what waited for an earlier run
+        self._wakeup_scheduled, self.news, self.on_changes = False, False, lambda: None
+        # Discard callbacks that are left over from a previous run.
+        self._callbacks.clear()
 
-    # Steps.
+    # Critical sections.
 
     def change(
-        self, method: Callable[..., Any], value: Any, args: Any = (), named: Any = NONE
+        self, method: Callable[..., Any], value: Any, args: Any = (), kwargs: Any = NO_KWARGS
     ) -> Any:
-        """Make a call that changes something."""
+        """Run a mutation in a critical section, or defer it if it interrupted one."""
         if get_ident() != self.thread:
             self.check()
-        step = self.step
-        if step._is_owned():  # type: ignore[attr-defined]
-            return self.put_off((method, value, args, named))
+        section = self.step
+        if is_owned(section):
+            return self.put_off((method, value, args, kwargs))
         if self.waiting:
             self.catch_up()
         try:
-            with step:
-                return method(value, *args, **named)
+            with section:
+                return method(value, *args, **kwargs)
         finally:
             if self.waiting:
                 self.catch_up()
@@ -134,152 +135,167 @@ class Door(ValueDoor):
                 self.let_know()
 
     def put_off(self, call: Call) -> Any:
-        """Make a call when the step ends that it has interrupted. An answer that is a function is
-        asked with the same arguments.
+        """Defer `call` until the interrupted critical section ends, and return a stand-in result.
+
+        If the method declares a function as its stand-in result, the function is called with the
+        arguments of `call`.
         """
-        method, value, args, named = call
-        if (answer := getattr(method, "answer", None)) is REFUSED:
-            raise within_call()
+        method, value, args, kwargs = call
+        if (stand_in := getattr(method, "answer", None)) is REFUSED:
+            raise nested_call_error()
         default = super().put_off(call)
-        return answer(value, *args, **named) if callable(answer) else default
+        return stand_in(value, *args, **kwargs) if callable(stand_in) else default
 
     def read(
-        self, method: Callable[..., Any], value: Any, args: Any = (), named: Any = NONE
+        self, method: Callable[..., Any], value: Any, args: Any = (), kwargs: Any = NO_KWARGS
     ) -> Any:
-        """Make a call that only reads."""
-        step = self.step
-        if step._is_owned():  # type: ignore[attr-defined]
-            return method(value, *args, **named)
+        """Run a read-only call in a critical section."""
+        section = self.step
+        if is_owned(section):
+            return method(value, *args, **kwargs)
         try:
-            with step:
-                return method(value, *args, **named)
+            with section:
+                return method(value, *args, **kwargs)
         finally:
             if self.waiting:
                 self.catch_up()
             if self.news:
                 self.let_know()
 
-    def work(self, function: Callable[P, R], /, *args: P.args, **named: P.kwargs) -> R:
-        """Do a step of the node itself, in its thread."""
-        if self.step._is_owned():  # type: ignore[attr-defined]  # a part of such a step
-            return function(*args, **named)
+    def run_locked(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run the node's own work in a critical section. Only the node's thread may call this."""
+        # Nested work is part of the enclosing critical section.
+        if is_owned(self.step):
+            return function(*args, **kwargs)
         try:
             with self.step:
-                return function(*args, **named)
+                return function(*args, **kwargs)
         finally:
             if self.waiting:
                 self.catch_up()
-            self.hear()
+            self.run_callbacks()
 
-    # What others have to hear.
+    # Notifications.
 
-    def soon(self, function: Callable[[], object]) -> None:
-        """Call a function in the node's thread when this step is over; at once if there is none."""
-        elsewhere = self.thread not in (None, get_ident())
-        if elsewhere or self.step._is_owned():  # type: ignore[attr-defined]
-            self._soon.append(function)
+    def call_soon(self, function: Callable[[], object]) -> None:
+        """Call `function` in the node's thread, outside any critical section.
+
+        The call is immediate if both conditions already hold.
+        """
+        in_other_thread = self.thread not in (None, get_ident())
+        if in_other_thread or is_owned(self.step):
+            self._callbacks.append(function)
             self.news = True
         else:
             function()
 
     def let_know(self) -> None:
-        """Have the node's thread look, unless it will; for whoever holds no lock. trio allows this
-        one call from signal handlers and other threads.
-        """
-        if not self._told and self._token is not None:
-            self._told = True
-            with suppress(trio.RunFinishedError):
-                self._token.run_sync_soon(self._look)
+        """Schedule a wakeup of the node's thread. The caller must not hold any lock.
 
-    def _look(self) -> None:
-        self._told = False
-        self.hear()
+        `run_sync_soon` is the only trio call that is safe in signal handlers and other threads.
+        """
+        if not self._wakeup_scheduled and self._token is not None:
+            self._wakeup_scheduled = True
+            with suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(self._on_wakeup)
+
+    def _on_wakeup(self) -> None:
+        self._wakeup_scheduled = False
+        self.run_callbacks()
 
     @contextmanager
-    def looking(self) -> Iterator[None]:
-        """In the node's thread: it looks when this block ends, and need not be told."""
-        self._told = True
+    def coalesce_wakeups(self) -> Iterator[None]:
+        """Suppress wakeups within the block, and process all changes when the block ends.
+
+        Only the node's thread may use this.
+        """
+        self._wakeup_scheduled = True
         try:
             yield
         finally:
-            self._look()
+            self._on_wakeup()
 
-    def hear(self) -> None:
-        """In the node's thread: see what calls have changed."""
+    def run_callbacks(self) -> None:
+        """Run the queued callbacks and process pending changes, in the node's thread."""
         if self.news:
             self.news = False
-            while self._soon:
-                self._soon.popleft()()
-            self.look()
+            while self._callbacks:
+                self._callbacks.popleft()()
+            self.on_changes()
 
     # Forks.
 
-    def forsake(self) -> None:
-        """This is a forked child, and the node stays with its parent."""
-        self.step = threading.RLock()  # a thread that is not there may have the old one
+    def detach_after_fork(self) -> None:
+        """Reject further calls in this forked child, because the node runs in the parent."""
+        # The old lock may be held by a thread that does not exist in the child.
+        self.step = threading.RLock()
         self.waiting.clear()
         if self.thread is not None:
-            self.thread = FORKED
-            self.release()
+            self.thread = FORKED_THREAD_ID
+            self.release_port()
 
 
-class SharedDoor(Door, trio.abc.Instrument):
-    """The door of a node in a thread of its own, which takes turns with all others.
+class SharedNodeLock(NodeLock, trio.abc.Instrument):
+    """The lock of a node that runs in its own thread and can be called from any thread.
 
-    As an instrument of trio, it takes and releases the turn for the node's thread. The others take
-    it for each call. A lock is not fair: a thread that takes it again at once would keep out those
-    that wait. So each side looks whether the other waits, and lets it go first.
+    The node's thread holds the mutex except while it waits for I/O; the trio instrument hooks
+    release and reacquire it. Other threads acquire the mutex for each call. Python's locks are not
+    fair, so a thread that reacquired the mutex immediately would starve the waiters. Each side
+    therefore checks whether the other side is waiting, and yields to it.
     """
 
     shared = True
 
     def __init__(self) -> None:
         super().__init__()
-        self.renew()
+        self._reset()
 
-    def renew(self) -> None:
-        """Begin with new locks: a thread that is gone may hold the old ones."""
+    def _reset(self) -> None:
+        """Create new locks. After a fork, the old locks may be held by threads that are gone."""
         self.step = threading.RLock()
         self.waiting.clear()
-        self.own = threading.RLock()
-        """The turn itself, also while `turn` refuses calls or starts the node."""
+        self.mutex = threading.RLock()
+        """Grants one thread at a time access to the node."""
         self._gate = threading.RLock()
-        self._queue: set[int] = set()
-        """The threads that wait for their turns."""
+        """Held by the node's thread while it waits for the mutex, so callers queue behind it."""
+        self._waiting_threads: set[int] = set()
         self.busy = False
-        """Whether the node's thread has the turn, or waits for it."""
+        """Whether the node's thread holds the mutex or is waiting for it."""
         self.starting: set[int] = set()
-        """The threads that wait until the node has started, in a forked child."""
-        self.turn: Any = self.own
-        """Held for each call. Only `with` takes it: an interrupt cannot come in between then."""
+        """In a forked child, the threads that are waiting for the node to start."""
+        self.turn: Any = self.mutex
+        """The context manager that every call enters: the mutex, or a `ForkGuard` around it.
+
+        Always enter it with a `with` statement, so that an interrupt cannot leave it held.
+        """
 
     @property
-    def mine(self) -> bool:
-        """Whether this thread has the turn, so that the node's thread waits for it."""
-        return bool(self.own._is_owned())  # type: ignore[attr-defined]
+    def held_by_caller(self) -> bool:
+        """Whether the calling thread holds the mutex, and so blocks the node's thread."""
+        return is_owned(self.mutex)
 
     def check(self) -> None:
-        """`NodeError` unless this thread has the turn."""
-        if not self.mine:
-            raise NodeError("the node runs in a thread of its own, and this is not its turn")
+        """Raise `NodeError` unless the calling thread holds the mutex."""
+        if not self.held_by_caller:
+            raise NodeError("the node runs in its own thread, and the caller must hold its lock")
 
-    # The turns of other threads.
+    # Calls from other threads.
 
-    def call(self, function: Callable[P, R], /, *args: P.args, **named: P.kwargs) -> R:
-        """Call a function in turn."""
+    def call(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call `function` while holding the mutex."""
         queued = self.busy and self.queue()
         try:
             with self.turn:
                 if queued:
                     self.served()
-                return function(*args, **named)
+                return function(*args, **kwargs)
         finally:
             if self.news:
                 self.let_know()
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Have the turn within a block."""
+        """Hold the mutex for the duration of the block."""
         queued = self.busy and self.queue()
         try:
             with self.turn:
@@ -291,207 +307,215 @@ class SharedDoor(Door, trio.abc.Instrument):
                 self.let_know()
 
     def change(
-        self, method: Callable[..., Any], value: Any, args: Any = (), named: Any = NONE
+        self, method: Callable[..., Any], value: Any, args: Any = (), kwargs: Any = NO_KWARGS
     ) -> Any:
-        """Make a call that changes something, in turn."""
-        if self.turn is not self.own and get_ident() in self.starting:
-            return self.put_off((method, value, args, named))
+        """Run a mutation in a critical section, while holding the mutex."""
+        # The caller is a signal handler, and its thread is waiting for the node to start.
+        if self.turn is not self.mutex and get_ident() in self.starting:
+            return self.put_off((method, value, args, kwargs))
         queued = self.busy and self.queue()
         try:
             with self.turn:
                 if queued:
                     self.served()
-                return ValueDoor.change(self, method, value, args, named)
+                return Door.change(self, method, value, args, kwargs)
         finally:
             if self.news:
                 self.let_know()
 
     def read(
-        self, method: Callable[..., Any], value: Any, args: Any = (), named: Any = NONE
+        self, method: Callable[..., Any], value: Any, args: Any = (), kwargs: Any = NO_KWARGS
     ) -> Any:
-        """Make a call that only reads, in turn."""
-        return self.call(Door.read, self, method, value, args, named)
+        """Run a read-only call in a critical section, while holding the mutex."""
+        return self.call(NodeLock.read, self, method, value, args, kwargs)
 
     def queue(self) -> bool:
-        """Wait until the node's thread has had the turn for which it waits."""
-        if self.mine:  # a call within a call has its turn already
+        """Register as a waiter, and wait until the node's thread has acquired the mutex.
+
+        Returns False without waiting if the caller already holds the mutex.
+        """
+        if self.held_by_caller:
             return False
-        self._queue.add(get_ident())
+        self._waiting_threads.add(get_ident())
         with self._gate:
             return True
 
     def served(self) -> None:
-        """This thread has its turn."""
-        self._queue.discard(get_ident())
+        """Unregister the calling thread as a waiter, now that it holds the mutex."""
+        self._waiting_threads.discard(get_ident())
 
     def let_know(self) -> None:
-        """The same, unless this thread still has the turn: who lets that go does it."""
-        if not self.mine:
+        """Schedule a wakeup, unless this is a nested call: the outermost call schedules it."""
+        if not self.held_by_caller:
             super().let_know()
 
-    # The turns of the node's thread.
+    # The node's thread.
 
-    def begin(self) -> None:
-        """The node's thread begins."""
+    def on_thread_start(self) -> None:
+        """Acquire the mutex for the node's thread."""
         self.busy = True
-        self.own.acquire()
+        self.mutex.acquire()
 
-    def end(self) -> None:
-        """The node's thread has ended."""
+    def on_thread_exit(self) -> None:
+        """Release the mutex if the node's thread still holds it."""
         self.busy = False
-        if self.mine:
-            self.own.release()
+        if self.held_by_caller:
+            self.mutex.release()
 
-    def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002  # trio gives it
-        """The node's thread has nothing to do, or looks for datagrams."""
+    def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002  # part of trio's interface
+        """Release the mutex while the node's thread sleeps or polls for datagrams."""
         self.busy = False
-        self.own.release()
-        if self.news:  # a finaliser has called
+        self.mutex.release()
+        # A finalizer that ran in this thread may have left changes behind.
+        if self.news:
             self.let_know()
 
-    def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002  # trio gives it
-        """The node's thread goes on."""
-        if self._queue:
-            end = monotonic() + GIVE_WAY_SECONDS_MAX
-            while self._queue and monotonic() < end:
-                time.sleep(GIVE_WAY_SECONDS)
-            self._queue.clear()  # one of them may have been interrupted
+    def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002  # part of trio's interface
+        """Let the waiting threads run, then reacquire the mutex for the node's thread."""
+        if self._waiting_threads:
+            deadline = monotonic() + MAX_YIELD_SECONDS
+            while self._waiting_threads and monotonic() < deadline:
+                time.sleep(YIELD_POLL_SECONDS)
+            # A waiter that was interrupted never unregisters itself.
+            self._waiting_threads.clear()
         with self._gate:
             self.busy = True
-            self.own.acquire()
+            self.mutex.acquire()
 
-    def aside(self, function: Callable[P, R], /, *args: P.args, **named: P.kwargs) -> R:
-        """In the node's thread, and in no step: do what takes a lock that others may hold."""
-        self.own.release()
+    def call_unlocked(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call `function` with the mutex released, so that it may acquire other locks.
+
+        Only the node's thread may call this, and only outside a critical section.
+        """
+        self.mutex.release()
         try:
-            return function(*args, **named)
+            return function(*args, **kwargs)
         finally:
-            self.own.acquire()
+            self.mutex.acquire()
 
     # Forks.
 
-    def forsake(self) -> None:
-        """Refuse every call in a forked child, unless the node did not run. In both cases a thread
-        that is not there may have the turn.
+    def detach_after_fork(self) -> None:
+        """Reject every call in this forked child if the node was running at the time of the fork.
+
+        The locks are replaced in either case, because a thread of the parent may have held them.
         """
-        self.renew()
+        self._reset()
         if self.thread is not None:
-            self.turn = Starting(self, refuse_fork)
-            self.release()
+            self.turn = ForkGuard(self, _raise_forked_error)
+            self.release_port()
 
-    def start_with_first_call(self, start: Callable[[], None]) -> None:
-        """In a forked child, let the next call wait until `start` has returned."""
-        self.forsake()
+    def start_on_first_call(self, start: Callable[[], None]) -> None:
+        """Make calls in this forked child run `start` first, until `admit_callers` is called."""
+        self.detach_after_fork()
         self.thread = None
-        self.turn = Starting(self, start)
+        self.turn = ForkGuard(self, start)
 
-    def admit(self) -> None:
-        """Let others call from now on."""
-        self.turn = self.own
+    def admit_callers(self) -> None:
+        """Let callers acquire the mutex directly, now that the node has started."""
+        self.turn = self.mutex
 
 
-class Starting:
-    """The turn of a node that starts with its first call."""
+class ForkGuard:
+    """Wraps the mutex in a forked child, and calls `start` before acquiring it.
 
-    def __init__(self, door: SharedDoor, start: Callable[[], None]) -> None:
-        self._door = door
+    `start` either starts the child's own node or raises `ForkedError`.
+    """
+
+    def __init__(self, lock: SharedNodeLock, start: Callable[[], None]) -> None:
+        self._node_lock = lock
         self._start = start
 
     def __enter__(self) -> None:
-        me, starting = get_ident(), self._door.starting
-        if me not in starting:  # else a signal handler calls, while this thread waits for the start
-            starting.add(me)
+        thread, starting = get_ident(), self._node_lock.starting
+        # If this thread is already waiting for the start, the caller is a signal handler.
+        if thread not in starting:
+            starting.add(thread)
             try:
                 self._start()
             finally:
-                starting.discard(me)
-        self._door.own.__enter__()
+                starting.discard(thread)
+        self._node_lock.mutex.__enter__()
 
     def __exit__(self, *_: object) -> None:
-        self._door.own.release()
+        self._node_lock.mutex.release()
 
 
-def within_call(call: str = "a call that waits within another call") -> NodeError:
-    """The error of a call that would wait for the node's thread, which waits for this one."""
+def nested_call_error(call: str = "this call within another call") -> NodeError:
+    """Return the error for a call that would deadlock by waiting for the call it interrupted."""
     return NodeError(
-        f"{call} of the same node, and nothing was changed",
-        why="as a signal handler, a finaliser or the block of a batch makes it",
-        remedy="the call in another thread, or later",
+        f"cannot make {call} to the same node, so nothing was changed",
+        why="the caller is a signal handler, a finalizer or the body of a batch",
+        remedy="make the call later or in another thread",
     )
 
 
-def forked() -> ForkedError:
-    """The error of all calls in a forked child."""
+def forked_error() -> ForkedError:
+    """Return the error for a call in a forked child."""
     return ForkedError(
         "the node belongs to the process that this one was forked from, and nothing was changed",
-        remedy='a node of its own, as BlockingNode(config, after_fork="rejoin") starts it',
+        remedy='use BlockingNode(config, after_fork="rejoin") to start a node in each child',
     )
 
 
-def refuse_fork() -> None:
-    """Raise that error: the node stayed with the parent process."""
-    raise forked()
+def _raise_forked_error() -> None:
+    raise forked_error()
 
 
-def is_within() -> bool:
-    """Whether this thread keeps a node from working."""
-    return any(door.mine for door in list(_doors))
+def is_any_lock_held() -> bool:
+    """Return whether the calling thread is blocking the thread of any node."""
+    return any(lock.held_by_caller for lock in list(_locks))
 
 
-def in_forks(forsake: Callable[[T], object]) -> WeakSet[T]:
-    """A set for objects that a forked child has to let go of: there, this is called for each."""
+def in_forks(on_fork: Callable[[T], object]) -> WeakSet[T]:
+    """Return a weak set whose elements are each passed to `on_fork` in every forked child."""
     objects: WeakSet[T] = WeakSet()
 
     def after_fork() -> None:
         for each in list(objects):
-            forsake(each)
+            on_fork(each)
 
     os.register_at_fork(after_in_child=after_fork)
     return objects
 
 
-_doors = in_forks(lambda door: door.forsake())  # type: WeakSet[Door]
+_locks = in_forks(lambda lock: lock.detach_after_fork())  # type: WeakSet[NodeLock]
 
 
-# Methods that go through the door.
+# Decorators.
 
 
-class WithDoor(Protocol):
-    """Whatever a program calls, and belongs to a node."""
+class HasLock(Protocol):
+    """A node or a handle: an object whose methods run under a node's lock."""
 
     @property
-    def _door(self) -> Door: ...
+    def _door(self) -> NodeLock: ...
 
 
-Caller = TypeVar("Caller", bound=WithDoor)
+Owner = TypeVar("Owner", bound=HasLock)
 
 
-def reads(method: Callable[Concatenate[Caller, P], R]) -> Callable[Concatenate[Caller, P], R]:
-    """Mark a method that only reads the node's state."""
+def reads(method: Callable[Concatenate[Owner, P], R]) -> Callable[Concatenate[Owner, P], R]:
+    """Decorate a read-only method so that it runs in a critical section."""
 
     @wraps(method)
-    def call(self: Caller, /, *args: P.args, **named: P.kwargs) -> R:
-        return self._door.read(method, self, args, named)  # type: ignore[no-any-return]
+    def call(self: Owner, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self._door.read(method, self, args, kwargs)  # type: ignore[no-any-return]
 
     return call
 
 
-# Ctrl-C.
+def uninterrupted(cls: type[T]) -> type[T]:
+    """Decorate a class so that trio defers Ctrl-C while any of its methods is running.
 
-
-def uninterrupted(kind: type[T]) -> type[T]:
-    """Have trio hold Ctrl-C back until the program's next checkpoint, while a method of this class
-    runs: Python raises `KeyboardInterrupt` between any two instructions of the main thread. What
-    the methods call is protected too, callbacks of the user included; a call costs no more than
-    before.
+    Python can raise `KeyboardInterrupt` between any two bytecodes of the main thread; trio delivers
+    a deferred interrupt at the application's next checkpoint. The protection extends to everything
+    that the methods call, including application callbacks, and adds no cost per call.
     """
-    for name, method in list(vars(kind).items()):
+    for name, method in list(vars(cls).items()):
         if isinstance(method, FunctionType):
-            setattr(kind, name, trio.lowlevel.enable_ki_protection(method))
-    return kind
+            setattr(cls, name, trio.lowlevel.enable_ki_protection(method))
+    return cls
 
 
-# Python calls these when a member of such a collection is freed, between any two steps. An
-# interrupt that came there would be printed and forgotten.
-trio.lowlevel.enable_ki_protection(WeakSet()._remove)  # type: ignore[attr-defined]
-trio.lowlevel.enable_ki_protection(WeakValueDictionary()._remove)  # type: ignore[attr-defined]
+protect_weakref_callbacks()

@@ -25,7 +25,7 @@ from coterie.crdt.store import INTERNAL, parse_key
 from coterie.crdt.values import DELETED, key_to_element
 from coterie.gossip import QuorumView, UserEvent
 from coterie.node.errors import NodeClosed
-from coterie.node.node_lock import Door, uninterrupted
+from coterie.node.node_lock import NodeLock, uninterrupted
 
 PENDING = 4096
 """Changed keys, or events, that are kept for a slow reader; beyond that it lags."""
@@ -115,7 +115,7 @@ class Signal:
     """Wakes all that wait for the next item of a reader: tasks, and threads by their callbacks."""
 
     def __init__(self) -> None:
-        self.soon: Callable[[Callable[[], object]], object] = lambda wake: wake()
+        self.schedule: Callable[[Callable[[], object]], object] = lambda wake: wake()
         """Calls what wakes them: the door of a node does when a step is over."""
         self._is_set = False
         self._wakes: dict[Callable[[], object], None] = {}
@@ -125,7 +125,7 @@ class Signal:
         self._is_set = True
         wakes, self._wakes = self._wakes, {}
         for wake in wakes:
-            self.soon(wake)
+            self.schedule(wake)
 
     def clear(self) -> None:
         """There is no item left: the next `wait` waits for another `set`."""
@@ -178,7 +178,7 @@ class Reader(ABC, Generic[E]):
     def __init__(self) -> None:
         self.news = Signal()
         """Set while there may be an item."""
-        self.door: Door | None = None
+        self.lock: NodeLock | None = None
         """The door of its node, which refuses tasks of another thread or process: these would wait
         for ever.
         """
@@ -212,12 +212,12 @@ class Reader(ABC, Generic[E]):
 
     async def __anext__(self) -> E:
         """The next item."""
-        if self.door is not None:
-            self.door.check()
+        if self.lock is not None:
+            self.lock.check()
         while True:
             await self.news.wait()
             # A signal handler may change what the reader watches, so this is a step.
-            item = self.poll() if self.door is None else self.door.read(type(self).poll, self)
+            item = self.poll() if self.lock is None else self.lock.read(type(self).poll, self)
             if item is not YET:
                 return item
 
@@ -232,7 +232,7 @@ class Watchers:
     """
 
     def __init__(self) -> None:
-        self.of_all: set[Any] = set()
+        self.unfiltered: set[Any] = set()
         """Those that are told of each key, also of internal names."""
         self._by_prefix: dict[str, WeakSet[Watcher]] = {}
         self._sizes: tuple[int, ...] = ()
@@ -249,7 +249,7 @@ class Watchers:
 
     def notice(self, key: bytes) -> None:
         """A key of the store has changed."""
-        for each in self.of_all:
+        for each in self.unfiltered:
             each.notice(key)
         name = parse_key(key)[0]
         for size in self._sizes:

@@ -46,7 +46,7 @@ TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
 @contextmanager
-def no_garbage() -> Iterator[None]:
+def gc_paused() -> Iterator[None]:
     """Keep Python from looking for garbage while data is loaded, which has none: that would take a
     third of the time.
     """
@@ -188,7 +188,7 @@ class Machine:
         """The seconds since some moment, with those for which the machine slept, in any thread."""
         return time.clock_gettime(UPTIME)
 
-    def give_back_memory(self) -> None:
+    def trim_memory(self) -> None:
         """Give the system what this process has freed. The C library keeps free memory below what
         is in use: a few small objects can hold hundreds of megabytes. It takes a tenth of a second
         for these, so another thread does it.
@@ -238,6 +238,6 @@ def place(placement: Placement) -> None:
     _placement.set(placement)
 
 
-def machine_of(config: Config) -> Machine:
+def system_for(config: Config) -> Machine:
     """The machine for a node with this configuration: the real one, unless `place` was called."""
     return _placement.get()(config)

@@ -7,7 +7,8 @@ from typing import Any
 
 from coterie.crdt.mutation_lock import changes
 from coterie.node.config import checked_tags
-from coterie.node.node_lock import Door, reads
+from coterie.node.node_lock import reads
+from coterie.node.runtime import Runtime
 
 
 class Tags(MutableMapping[str, str]):
@@ -18,20 +19,20 @@ class Tags(MutableMapping[str, str]):
     that is started again has the tags of its configuration.
     """
 
-    def __init__(self, node: Callable[[], Any]) -> None:
-        self._node = node
-        self._door: Door = node()._door  # which the next run of the node has, too
+    def __init__(self, runtime: Callable[[], Runtime]) -> None:
+        self._runtime = runtime
+        self._door = runtime().lock
 
     @reads
     def _all(self) -> dict[str, str]:
-        return dict(self._node()._started().tags)
+        return dict(self._runtime().started_peer().tags)
 
     @changes(answer=None)
     def _edit(self, edit: Callable[[dict[str, str]], Any]) -> Any:
         """The result of a function that changes a copy of the tags, which then take its place."""
-        tags = dict(self._node()._started().tags)
+        tags = dict(self._runtime().started_peer().tags)
         result = edit(tags)
-        self._node()._set_tags(checked_tags(tags))
+        self._runtime().set_tags(checked_tags(tags))
         return result
 
     def __getitem__(self, key: str) -> str:

@@ -24,7 +24,7 @@ from coterie.crdt.mutation_lock import changes
 from coterie.gossip import Peer
 from coterie.gossip.coordination.invalidations import LIFE_MAX, Invalidations
 from coterie.gossip.internal_maps import NONE, Writes
-from coterie.node.coordination.handles import OfNode, Part
+from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.coordination.presence import check_topic
 from coterie.node.errors import NodeClosed
 from coterie.node.node_lock import in_forks, reads, uninterrupted
@@ -70,10 +70,10 @@ class CachedValues:
         self.group = group
         self.size = SIZE
         self.now: Callable[[], float] = lambda: 0.0
-        self.forget()
+        self.reset()
         _all.add(self)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Drop everything: this member is not told of invalidations any more."""
         self.held: OrderedDict[Hashable, CachedValue] = OrderedDict()
         """The values by key, the one that was used last at the end."""
@@ -88,7 +88,7 @@ class CachedValues:
     def attach(self, peer: Peer, uptime: Callable[[], float]) -> Invalidations:
         """Be told of invalidations by this peer from now on, and of the time by this clock."""
         if self._peer is not peer:
-            self.forget()
+            self.reset()
             self._peer, self.now = peer, uptime
             self._invalidations = peer.invalidations(self.group, self._look_at)
             self._cleared = self._invalidations.of_all()
@@ -130,7 +130,7 @@ class CachedValues:
         self.held[key] = CachedValue(value, end, name, began.seen)
         return True
 
-    def drop_ended(self) -> bool:
+    def drop_expired(self) -> bool:
         """Drop the values that got too old in one second, so that their memory is free; whether
         there were any.
         """
@@ -235,7 +235,7 @@ def check_life(ttl: float | None) -> float:
     return ttl
 
 
-_all = in_forks(CachedValues.forget)
+_all = in_forks(CachedValues.reset)
 """Its parent's node does not tell a forked child of invalidations."""
 
 MISSES_MAX = 1000
@@ -275,7 +275,7 @@ class Memoized(Protocol[P, R]):
 
 
 @uninterrupted
-class Cache(Part):
+class Cache(Handle):
     """Values that this process has computed or fetched, until any member invalidates them.
 
     The values can be of any type, and stay in this process: only invalidations go to the other
@@ -288,7 +288,7 @@ class Cache(Part):
 
     def __init__(
         self,
-        node: Callable[[], OfNode],
+        runtime: Callable[[], HandleRuntime],
         caches: dict[str, CachedValues],
         group: str,
         size: int | None = None,
@@ -299,7 +299,7 @@ class Cache(Part):
             raise ValueError(f"size is the number of values that are kept, from 1, not {size!r}")
         self.group = group
         self._life = check_life(ttl)
-        super().__init__(node)
+        super().__init__(runtime)
         self.values = caches.setdefault(group, CachedValues(group))
         self.values.size = size or self.values.size
 
@@ -408,7 +408,7 @@ class Cache(Part):
     # For functions whose results are cached.
 
     def _attached(self) -> Invalidations:
-        return self.values.attach(self._peer(), self._node()._machine.uptime)
+        return self.values.attach(self._peer(), self._runtime().system.uptime)
 
     @reads
     def take_off(self, key: Hashable, name: bytes, mine: Flight) -> Flight | CachedValue:
@@ -546,13 +546,15 @@ class MemoizedCalls:
         its own where it has to compute.
         """
         mine = Flight()
-        within_call = self._cache._door.mine  # then a flight may wait for this thread
+        nested_call_error = (
+            self._cache._door.held_by_caller
+        )  # then a flight may wait for this thread
         try:
             try:
                 found = self._cache.take_off(key, name, mine)
             except NodeClosed:
                 found = mine
-            if isinstance(found, Flight) and (within_call or found.mark in _under_way.get()):
+            if isinstance(found, Flight) and (nested_call_error or found.mark in _under_way.get()):
                 found = mine
             yield mine, found
         finally:

@@ -1,40 +1,63 @@
-"""What the objects share that a node hands out, such as `node.presence(topic)`. The three kinds of
-nodes hand out the same classes.
+"""The base class of handles: the objects that a node returns, such as `node.presence(topic)`.
+
+The runtime imports several handle modules, so they see it through a protocol and do not import it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from coterie.gossip import Peer
 from coterie.node.config import Config
-from coterie.node.coordination.limiter_stats import LimitsInUse
-from coterie.node.node_lock import WithDoor
+from coterie.node.coordination.limiter_stats import LimiterStats
+from coterie.node.node_lock import NodeLock
 from coterie.node.system import Machine
 
 
-class OfNode(WithDoor, Protocol):
-    """The node, as its parts see it."""
+class HandleRuntime(Protocol):
+    """The members of `runtime.Runtime` that handles use."""
 
     config: Config
-    _machine: Machine
-    _limits: LimitsInUse
+    system: Machine
+    limiter_stats: LimiterStats
 
-    def _active(self) -> Peer: ...
+    @property
+    def lock(self) -> NodeLock: ...
 
-    def _do(self, function: Callable[..., Any], /, *args: Any, **named: Any) -> Any: ...
+    def active_peer(self) -> Peer: ...
 
-    def _read(self, reader: Any) -> Any: ...
+    def apply(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any: ...
+
+    def subscribe(self, reader: Any) -> Any: ...
 
 
-class Part:
-    """An object that works for as long as its node runs, and again when that was started again."""
+R_co = TypeVar("R_co", covariant=True)
 
-    def __init__(self, node: Callable[[], OfNode]) -> None:
-        self._node = node
-        self._door = node()._door  # which the next run of the node has, too
+
+class HasRuntime(Protocol[R_co]):
+    """A node of any of the three classes."""
+
+    @property
+    def _runtime(self) -> R_co: ...
+
+
+def runtime_of(node: HasRuntime[R_co]) -> R_co:
+    """Return the runtime of `node`. This is a function so that it is not part of the node's API."""
+    return node._runtime
+
+
+class Handle:
+    """An object that works while its node is running, including after a restart of the node.
+
+    `runtime` is a function because a threaded node has a new runtime for each run. The lock stays
+    the same.
+    """
+
+    def __init__(self, runtime: Callable[[], HandleRuntime]) -> None:
+        self._runtime = runtime
+        self._door = runtime().lock
 
     def _peer(self) -> Peer:
-        """The peer; `NodeClosed` when the node does not run."""
-        return self._node()._active()
+        """Return the peer, or raise `NodeClosed` if the node is not running."""
+        return self._runtime().active_peer()

@@ -14,10 +14,10 @@ import trio
 
 from coterie.gossip.coordination import elections
 from coterie.gossip.coordination.elections import LEAVES, Candidacy
-from coterie.node.coordination.handles import OfNode
+from coterie.node.coordination.handles import HandleRuntime, HasRuntime, runtime_of
 from coterie.node.driver import clock
 from coterie.node.errors import LeadershipLost, NodeClosed
-from coterie.node.node_lock import forked
+from coterie.node.node_lock import forked_error
 
 
 class Term(elections.Term):
@@ -35,7 +35,7 @@ class Term(elections.Term):
         not hear of that.
         """
         if self._process != os.getpid():
-            raise forked()
+            raise forked_error()
         return self._lost
 
     def lose(self) -> None:
@@ -53,7 +53,7 @@ class Candidate:
 
     def __init__(
         self,
-        node: OfNode,
+        node: HasRuntime[HandleRuntime],
         name: str,
         *,
         majority: bool,
@@ -63,22 +63,23 @@ class Candidate:
         """`lost` is called when another member leads, before `resign` was called; `changed` when
         this one begins to lead, and when that is over.
         """
-        if majority and (node.config.expected is None or isinstance(node.config.expected, int)):
+        self._runtime = runtime = runtime_of(node)
+        expected = runtime.config.expected
+        if majority and (expected is None or isinstance(expected, int)):
             raise ValueError(
                 "leadership in a majority needs the names of all members in the setting `expected`:"
                 " a number would count members that came since"
             )
         if type(name) is not str:
             raise TypeError(f"the name of a leadership is a text, not {type(name).__name__}")
-        self._node = node
         self.majority = majority
         self.released = False
         """Whether it was to `resign`."""
         self._lost, self._changed = lost, changed
         self._news = trio.Event()
         self._term: Term | None = None
-        stand = node._active().elections.stand
-        self._candidacy: Candidacy = node._do(
+        stand = runtime.active_peer().elections.stand
+        self._candidacy: Candidacy = runtime.apply(
             stand, name, clock(), majority=majority, notify=self._notify
         )
 
@@ -98,7 +99,7 @@ class Candidate:
         self.released = True
         self._lost = lambda: None
         with suppress(NodeClosed):  # then others lead already
-            self._node._do(self._node._active().elections.resign, self._candidacy)
+            self._runtime.apply(self._runtime.active_peer().elections.resign, self._candidacy)
 
     @property
     def term(self) -> elections.Term | None:
@@ -111,7 +112,7 @@ class Candidate:
         return self._candidacy.over
 
     def _notify(self) -> None:
-        soon = self._node._door.soon  # another thread may have changed the member table
+        soon = self._runtime.lock.call_soon  # another thread may have changed the member table
         news, self._news = self._news, trio.Event()
         soon(news.set)
         soon(self._changed)
@@ -127,7 +128,9 @@ def lost_error(name: str, why: str) -> LeadershipLost:
 
 
 @asynccontextmanager
-async def leadership(node: OfNode, name: str, *, majority: bool) -> AsyncIterator[Term]:
+async def leadership(
+    node: HasRuntime[HandleRuntime], name: str, *, majority: bool
+) -> AsyncIterator[Term]:
     """Lead within the block, under trio."""
     term: Term | None = None
     with trio.CancelScope() as scope:

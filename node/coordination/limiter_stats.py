@@ -20,7 +20,7 @@ NAME_SHOWN = 60
 """The characters of a name in it."""
 
 
-class LimitsInUse:
+class LimiterStats:
     """How often each limit of a node let something through, and refused it, since its start."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ class OwnerChanged:
     owner: Member | None
 
 
-def choice(where: Selection, weights: str, zones: str) -> Choice:
+def owner_choice(where: Selection, weights: str, zones: str) -> Choice:
     """Which members may own keys; `ValueError` or `TypeError` for what selects none."""
     if type(weights) is not str or type(zones) is not str:
         raise TypeError("weights and zones are the names of tags")

@@ -13,7 +13,7 @@ from typing import Any
 from coterie.crdt.mutation_lock import changes
 from coterie.crdt.values import detached, element_to_key, key_to_element
 from coterie.gossip.coordination.presence import Presences
-from coterie.node.coordination.handles import OfNode, Part
+from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.node_lock import reads, uninterrupted
 from coterie.node.subscriptions import Nothing, Reader, while_kept
 
@@ -48,7 +48,7 @@ class Departed:
 
 
 @uninterrupted
-class Presence(Part):
+class Presence(Handle):
     """The entries of one topic, on all running members: users who are online, jobs that are under
     way, open connections.
 
@@ -57,8 +57,8 @@ class Presence(Part):
     with the verdict; those of one that is cut off are back when it is.
     """
 
-    def __init__(self, node: Callable[[], OfNode], topic: str) -> None:
-        super().__init__(node)
+    def __init__(self, runtime: Callable[[], HandleRuntime], topic: str) -> None:
+        super().__init__(runtime)
         check_topic(topic)
         self.topic = topic
 
@@ -123,7 +123,7 @@ class Presence(Part):
         the node has left.
         """
         reader = PresenceReader(self._peer().presences, self.topic)
-        self._node()._read(reader)
+        self._runtime().subscribe(reader)
         return reader
 
     def __repr__(self) -> str:

@@ -11,7 +11,7 @@ import trio
 from coterie.crdt.mutation_lock import REFUSED, changes
 from coterie.crdt.values import element_to_key, pack
 from coterie.gossip.wire.messages import KEY_BYTES
-from coterie.node.coordination.handles import OfNode, Part
+from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.driver import clock
 from coterie.node.durations import NS
 from coterie.node.node_lock import reads, uninterrupted
@@ -38,10 +38,12 @@ def check_times(n: object) -> None:
 
 
 @uninterrupted
-class Limit(Part):
+class Limit(Handle):
     """What both kinds of limits have: the windows of one name, for each key."""
 
-    def __init__(self, node: Callable[[], OfNode], name: str, rate: int, per: float) -> None:
+    def __init__(
+        self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float
+    ) -> None:
         if type(name) is not str:
             raise TypeError(f"the name of a limiter is a text, not {type(name).__name__}")
         if type(rate) is not int:
@@ -52,7 +54,7 @@ class Limit(Part):
             raise TypeError(f"per is a number of seconds, not {per!r}")
         if not PER_MIN <= per <= PER_MAX:  # so NaN is refused too
             raise ValueError(f"per is from {PER_MIN} to {PER_MAX} seconds, not {per}")
-        super().__init__(node)
+        super().__init__(runtime)
         self._rate = rate
         self._what = name, rate, per
         self._length = round(per * NS)
@@ -61,7 +63,7 @@ class Limit(Part):
 
     def _note(self, n: int, *, admitted: bool) -> None:
         """Count what this limit has said."""
-        self._node()._limits.note(self._what, n, admitted=admitted)
+        self._runtime().limiter_stats.note(self._what, n, admitted=admitted)
 
     def _key(self, key: Any) -> bytes:
         """The hash under which a key is counted."""
@@ -138,14 +140,16 @@ class Limiter(Limit):
 class ExactShare(Limit):
     """What all kinds of nodes share of an exact limiter: the part that does not wait."""
 
-    def __init__(self, node: Callable[[], OfNode], name: str, rate: int, per: float) -> None:
-        expected = node().config.expected
+    def __init__(
+        self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float
+    ) -> None:
+        expected = runtime().config.expected
         if expected is None or isinstance(expected, int):
             raise ValueError(
                 "an exact limit needs the names of all members in the setting `expected`: each has"
                 " a part of it, and a majority passes on the parts of those that have failed"
             )
-        super().__init__(node, name, rate, per)
+        super().__init__(runtime, name, rate, per)
 
     @changes(answer=REFUSED)
     def _take(self, key: Any, n: int) -> bool | None:
@@ -158,10 +162,10 @@ class ExactShare(Limit):
 
     async def _ask(self, key: Any, n: int, timeout: float) -> bool:
         """Use the shares of others, too, in the node's thread."""
-        node, decided = self._node(), trio.Event()
+        runtime, decided = self._runtime(), trio.Event()
         shares = self._peer().shares
         key = self._key(key)
-        hit = node._do(shares.hit, key, self._length, self._rate, n, clock(), decided.set)
+        hit = runtime.apply(shares.hit, key, self._length, self._rate, n, clock(), decided.set)
         try:
             with trio.move_on_after(timeout):
                 await decided.wait()

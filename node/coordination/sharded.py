@@ -15,7 +15,7 @@ from coterie.crdt.keys import MAX_KEY_BYTES, decode_key, encode_key
 from coterie.crdt.values import DELETED, detached, normalise, unpack
 from coterie.gossip.sharding.coordinator import ABSENT_OR_FOUND, Found, Refused, Requests
 from coterie.gossip.sharding.placement import SHARDS, shard_of
-from coterie.node.coordination.handles import OfNode, Part
+from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.driver import clock
 from coterie.node.durations import NS, check_timeout
 from coterie.node.errors import CopiesUnreachable
@@ -40,11 +40,11 @@ Place = tuple[int, bytes]
 
 
 @uninterrupted
-class ShardedMap(Part):
+class ShardedMap(Handle):
     """The entries of one name: plain data under text or bytes, as in `node.map`."""
 
-    def __init__(self, node: Callable[[], OfNode], name: str) -> None:
-        super().__init__(node)
+    def __init__(self, runtime: Callable[[], HandleRuntime], name: str) -> None:
+        super().__init__(runtime)
         if type(name) is not str:
             raise TypeError(f"a name is a str, not {type(name).__name__}; try: str(name)")
         encode_key(name)  # `ValueError` for one that `node.map` refuses too
@@ -179,7 +179,7 @@ class ShardedMap(Part):
             over.set()
 
         use = self._peer().use_shards
-        self._node()._do(use, lambda sharded, now: begin(sharded, now, done), clock())
+        self._runtime().apply(use, lambda sharded, now: begin(sharded, now, done), clock())
         await over.wait()
         return outcome[0]
 

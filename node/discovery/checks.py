@@ -26,7 +26,7 @@ from coterie.node import service_definitions as definitions
 from coterie.node.discovery.instances import made
 from coterie.node.durations import NS
 from coterie.node.log_events import log_event
-from coterie.node.node_lock import Door
+from coterie.node.node_lock import NodeLock
 from coterie.node.redaction import without_logins
 from coterie.node.service_definitions import Check
 from coterie.node.system import Machine
@@ -94,7 +94,7 @@ class Running:
 class Checks:
     """The checks of one node. `run` is for its own thread, the rest for all that have a turn."""
 
-    def __init__(self, peer: Peer, machine: Machine, door: Door) -> None:
+    def __init__(self, peer: Peer, machine: Machine, door: NodeLock) -> None:
         """Where the peer has a data directory, it has the services of its last run."""
         self._peer = peer
         self._machine = machine
@@ -173,7 +173,7 @@ class Checks:
     def _notice(self, _: str) -> None:
         """Called after each change of a service, within a step."""
         if self._begun or self._ended or self._aliases:
-            self._door.soon(lambda: self._woken.set())  # noqa: PLW0108  # of each next one
+            self._door.call_soon(lambda: self._woken.set())  # noqa: PLW0108  # of each next one
 
     # Running them.
 

@@ -136,7 +136,7 @@ class KeptList(NamedTuple):
     healthy: list[Instance]
 
 
-class Lists:
+class InstanceCache:
     """The lists of one run of a node."""
 
     def __init__(self, peer: Peer, machine: Machine) -> None:
@@ -228,7 +228,7 @@ def state_of(texts: Sequence[str]) -> CheckState:
     return CheckState(**known | {"status": status if status in STATUSES else "critical"})
 
 
-class Picks:
+class LoadBalancer:
     """What one process has picked lately, and its next pick: by the power of two choices.
 
     Of two instances that are drawn, the one that costs less is picked: the round trip to its

@@ -14,12 +14,12 @@ from coterie.gossip import Member, Peer
 from coterie.gossip.coordination.services import MACHINE, NO_MACHINE, Found, Record, folded
 from coterie.gossip.coordination.services import Services as Records
 from coterie.node import service_definitions as definitions
-from coterie.node.coordination.handles import OfNode, Part
+from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.discovery.checks import Checks
 from coterie.node.discovery.instances import (
     CheckState,
     Instance,
-    Lists,
+    InstanceCache,
     NoSuchService,
     machine_states,
     made,
@@ -36,15 +36,15 @@ CHECKS_MAX = 2000
 """The most checks of one member: 200 of them a second at the usual interval."""
 
 
-class WithChecks(OfNode, Protocol):
-    """The node, as its services see it."""
+class ServicesRuntime(HandleRuntime, Protocol):
+    """The members of `runtime.Runtime` that `Services` uses."""
 
-    _checks: Checks
-    _lists: Lists
+    checks: Checks
+    instance_cache: InstanceCache
 
 
 @uninterrupted
-class Services(Part):
+class Services(Handle):
     """What the processes of a cluster offer, and where.
 
     Reads and registrations are plain calls on local memory. An instance belongs to the member that
@@ -52,7 +52,7 @@ class Services(Part):
     it. All members see the same within milliseconds, and both sides of a partition their own.
     """
 
-    _node: Callable[[], WithChecks]
+    _runtime: Callable[[], ServicesRuntime]
 
     # What this member offers.
 
@@ -94,7 +94,7 @@ class Services(Part):
         """
         if keep_checks:
             given, usual = {check.id for check in service.checks}, f"service:{service.id}:"
-            had = [each for each in self._node()._checks.of(service.id) if each.id not in given]
+            had = [each for each in self._runtime().checks.of(service.id) if each.id not in given]
             if service.checks:
                 had = [each for each in had if not f"{each.id}:".startswith(usual)]
             checks = (*service.checks, *had)
@@ -109,7 +109,7 @@ class Services(Part):
         `ConfigError` where one cannot be offered.
         """
         peer = self._peer()
-        there = {check.id for check in self._node()._checks.of(MACHINE)}
+        there = {check.id for check in self._runtime().checks.of(MACHINE)}
         # First without new ones: a check may have moved to the machine from a service, or back.
         self._follow_checks(peer, {id_: checks[id_] for id_ in checks if id_ in there})
         for instance, record in peer.services.own().items():
@@ -123,7 +123,7 @@ class Services(Part):
         self._follow_checks(peer, checks)
 
     def _follow_checks(self, peer: Peer, checks: Tables) -> None:
-        record, known = _machine(peer), self._node()._checks
+        record, known = _machine(peer), self._runtime().checks
         wanted = [definitions.machine_check(options, id_) for id_, options in checks.items()]
         if not (checks or record.checks):
             return
@@ -140,7 +140,7 @@ class Services(Part):
         self._write(peer, MACHINE, record, all_, settings=[*checks])
 
     def _offer(self, service: Service, *, settings: bool = False) -> Instance:
-        peer, known = self._peer(), self._node()._checks
+        peer, known = self._peer(), self._runtime().checks
         before = peer.services.get(service.id)
         checks = known.number - len(known.of(service.id)) + len(service.checks)
         if before is None and peer.services.count_own() >= definitions.INSTANCES_MAX:
@@ -173,7 +173,7 @@ class Services(Part):
         self._withdraw(service)
 
     def _withdraw(self, service: str) -> None:
-        self._node()._checks.set(service, ())
+        self._runtime().checks.set(service, ())
         self._peer().services.delete(service)
 
     @changes(answer=None)
@@ -193,7 +193,7 @@ class Services(Part):
         replaced. Without a service, it is about the machine: while it is critical, no service of
         this member takes requests.
         """
-        peer, known = self._peer(), self._node()._checks
+        peer, known = self._peer(), self._runtime().checks
         if service is None:
             instance, record = MACHINE, _machine(peer)
             made = definitions.machine_check(check)
@@ -212,7 +212,7 @@ class Services(Part):
     @changes(answer=None)
     def remove_check(self, check: str) -> None:
         """Remove one check by its id. `KeyError` when this member has no such check."""
-        peer, known = self._peer(), self._node()._checks
+        peer, known = self._peer(), self._runtime().checks
         service = known.owner(check)
         if service is None:
             raise NoSuchService(f"{peer.name!r} has no check with the id {check!r}")
@@ -226,7 +226,7 @@ class Services(Part):
         """Write a record with these checks, if that says something new. `settings` marks one that
         follows those of the operator: True, or for the machine the ids of the checks from there.
         """
-        known, before = self._node()._checks, peer.services.get(id_)
+        known, before = self._runtime().checks, peer.services.get(id_)
         rest = record.rest | {"checks": kept(checks)}
         if settings is not None:
             rest["settings"] = settings
@@ -239,7 +239,7 @@ class Services(Part):
     @reads
     def with_check(self, check: str) -> str | None:
         """The id of the service of this member that has a check with this id."""
-        return self._node()._checks.owner(check)
+        return self._runtime().checks.owner(check)
 
     @changes(answer=None)
     def report(self, check: str, status: str, output: str = "") -> None:
@@ -249,7 +249,7 @@ class Services(Part):
         status = definitions.state(status)
         if not isinstance(output, str):
             raise TypeError(f"the output of a check is a text, not {type(output).__name__}")
-        peer, known = self._peer(), self._node()._checks
+        peer, known = self._peer(), self._runtime().checks
         if known.owner(check) is None:
             raise NoSuchService(f"{peer.name!r} has no check with the id {check!r}")
         known.report(check, status, output)
@@ -292,7 +292,11 @@ class Services(Part):
         """
         peer = self._peer()
         names = peer.services.names() if name is None else [name]
-        return [instance for each in names for instance in self._node()._lists.of(each).instances]
+        return [
+            instance
+            for each in names
+            for instance in self._runtime().instance_cache.of(each).instances
+        ]
 
     @reads
     def stamp(self, name: str) -> int:
@@ -323,7 +327,7 @@ class Services(Part):
         near members come first. Workers of one server are one instance.
         """
         peer, wanted = self._peer(), {tag} if isinstance(tag, str) else set(tag)
-        found = self._node()._lists.of(name).healthy
+        found = self._runtime().instance_cache.of(name).healthy
         found = [each for each in found if wanted <= set(each.tags)] if wanted else list(found)
         if near:
             me = peer.name
@@ -350,8 +354,8 @@ class Services(Part):
         then after each change, until the node has left. A slow reader gets the latest.
         """
         definitions.text("the name of a service", name)
-        reader = ServiceReader(self._peer().services, self._node()._lists, name)
-        self._node()._read(reader)
+        reader = ServiceReader(self._peer().services, self._runtime().instance_cache, name)
+        self._runtime().subscribe(reader)
         return reader
 
     def _record(self, peer: Peer, service: str) -> Record:
@@ -404,7 +408,7 @@ def distance(member: Member, me: str) -> float:
 class ServiceReader(StateReader[list[Instance]]):
     """Iterates over the states of one service, for one reader."""
 
-    def __init__(self, services: Records, lists: Lists, name: str) -> None:
+    def __init__(self, services: Records, lists: InstanceCache, name: str) -> None:
         super().__init__(
             lambda: list(lists.of(name).instances), lambda state: [*map(essence, state)]
         )

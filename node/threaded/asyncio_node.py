@@ -14,6 +14,7 @@ from coterie.crdt.values import DELETED
 from coterie.gossip import MemberEvent, QueryAnswered, QuorumView
 from coterie.node.config import Config
 from coterie.node.coordination.cache import result_of
+from coterie.node.coordination.handles import runtime_of
 from coterie.node.coordination.leadership import Candidate, Term, lost_error
 from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
@@ -25,7 +26,7 @@ from coterie.node.errors import NodeClosed, NodeError
 from coterie.node.keyring import CONFIRMED, Secret
 from coterie.node.messaging import Answerer, Broadcast, Question, Selection
 from coterie.node.node import Node
-from coterie.node.node_lock import SharedDoor
+from coterie.node.node_lock import SharedNodeLock
 from coterie.node.subscriptions import YET, Change, Lagged, Reader
 from coterie.node.threaded.base import Host, ReadsAnswers, ReadsChanges, broadcast_at_once
 
@@ -60,7 +61,7 @@ class AsyncioNode(Host):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self.services = AsyncioServices(lambda: self._node)
+        self.services = AsyncioServices(lambda: self._runtime)
         """What the processes of the cluster offer, and where."""
         self.keys = AsyncioKeys(self)
         """The secrets with which members get into the cluster."""
@@ -94,7 +95,7 @@ class AsyncioNode(Host):
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._thread is not None:
             self._thread.stop()
-            await asyncio.shield(asyncio.wrap_future(self._thread.over))
+            await asyncio.shield(asyncio.wrap_future(self._thread.exited))
             self._tell_failure(error)
 
     def __enter__(self) -> Never:
@@ -133,7 +134,7 @@ class AsyncioNode(Host):
 
     def presence(self, topic: str) -> AsyncioPresence:
         """Who is here: entries that belong to a member, and vanish with it."""
-        return AsyncioPresence(lambda: self._node, topic)
+        return AsyncioPresence(lambda: self._runtime, topic)
 
     def owner_changes(
         self, keys: Iterable[Any], *, where: Selection = None, weights: str = ""
@@ -260,7 +261,7 @@ class AsyncioReader(Generic[T]):
     of them.
     """
 
-    def __init__(self, door: SharedDoor, reader: Reader[T]) -> None:
+    def __init__(self, door: SharedNodeLock, reader: Reader[T]) -> None:
         self._door = door
         self._reader = reader
 
@@ -290,7 +291,7 @@ class AsyncioExactLimiter(ExactShare):
     """Limits how often something happens, and never lets more through: see `ExactLimiter`."""
 
     def __init__(self, host: AsyncioNode, name: str, rate: int, per: float) -> None:
-        super().__init__(lambda: host._node, name, rate, per)
+        super().__init__(lambda: runtime_of(host), name, rate, per)
         self._host = host
 
     async def hit(self, key: Any = "", n: int = 1, *, timeout: float = 1.0) -> bool:
@@ -306,7 +307,7 @@ class AsyncioExactLimiter(ExactShare):
 class AsyncioPresence(Presence):
     """The entries of one topic: see `Presence`."""
 
-    _door: SharedDoor
+    _door: SharedNodeLock
 
     def watch(self) -> AsyncioReader[Arrived | Departed]:  # type: ignore[override]
         """Iterate over arrivals and departures, beginning with the entries that are present, until
@@ -320,7 +321,7 @@ class AsyncioShardedMap:
 
     def __init__(self, host: AsyncioNode, name: str) -> None:
         self._host = host
-        self._map = ShardedMap(lambda: host._node, name)
+        self._map = ShardedMap(lambda: runtime_of(host), name)
         self.name = name
 
     async def put(self, key: Key, value: Any, ttl: float | None = None) -> None:
@@ -372,8 +373,8 @@ class AsyncioKeys:
     async def remove(
         self,
         id: str,  # noqa: A002
-        *,
         force: bool = False,
+        *,
         timeout: float = CONFIRMED,
     ) -> None:
         """Let nobody in with the secret of this id any more: see `Keys.remove`."""
@@ -384,7 +385,7 @@ class AsyncioKeys:
 class AsyncioServices(Services):
     """What the processes of the cluster offer, and where: see `Services`."""
 
-    _door: SharedDoor
+    _door: SharedNodeLock
 
     def watch(self, name: str) -> AsyncioReader[list[Instance]]:  # type: ignore[override]
         """Iterate over the instances of a service: all that there are, first as they are now, and

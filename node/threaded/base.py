@@ -18,15 +18,16 @@ from coterie.gossip.effects import Readiness
 from coterie.node.batches import batch_in_turn
 from coterie.node.config import Config, checked_config
 from coterie.node.coordination.cache import Cache
+from coterie.node.coordination.handles import runtime_of
 from coterie.node.coordination.rate_limiters import Limiter
 from coterie.node.errors import NodeClosed, NodeError
 from coterie.node.messaging import Answers, Broadcast, Listener, Selection
-from coterie.node.node import Node
-from coterie.node.node_lock import SharedDoor
+from coterie.node.node import Node, node_for
+from coterie.node.node_lock import SharedNodeLock
 from coterie.node.subscriptions import Reader, Watcher
 from coterie.node.tags import Tags
 from coterie.node.threaded import process
-from coterie.node.threaded.thread import NodeThread, SharedNode
+from coterie.node.threaded.thread import NodeThread, ThreadedRuntime
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -53,35 +54,37 @@ class Host(NamedValues):
     def __init__(self, config: Config) -> None:
         process.refuse_green_threads()
         self.config = checked_config(config, type(self).__name__)
-        self._node = SharedNode(config)
-        self._node.START = self.START  # type: ignore[misc]  # of this one alone
-        self._door = self._node._door
+        self._door = SharedNodeLock()
+        self._use_runtime(ThreadedRuntime(config, self.START, self._door))
         self._thread: NodeThread | None = None
-        self.tags = Tags(lambda: self._node)
+        self.tags = Tags(lambda: self._runtime)
         """The tags that other members see beside the name; to be read and changed."""
+
+    def _use_runtime(self, runtime: ThreadedRuntime) -> None:
+        self._runtime, self._node = runtime, node_for(runtime)
 
     # Start and end.
 
     def _begin(self) -> NodeThread:
         """Start the thread. The node runs when its `started` is done."""
         process.refuse_second(self)
-        with self._door.own:  # of several threads that start it at once, the first one does
+        with self._door.mutex:  # of several threads that start it at once, the first one does
             if self._runs:
                 why = "a node can be started again after it has ended"
                 what = f"the node {self.name!r} runs already"
                 raise NodeError(what, why=why, remedy="another one")
             process.refuse_uwsgi_without_threads()
             # Also where this process was forked while its parent started the node.
-            if self._node.phase != "new" or self._node._entered:
-                self._node = self._node.again(self.config)
+            if self._node.phase != "new" or self._runtime.is_running:
+                self._use_runtime(self._runtime.successor(self.config))
             process.expect_end(self)
-            self._thread = NodeThread(self._node, self)
+            self._thread = NodeThread(self._node, self._runtime, self)
             return self._thread
 
     @property
     def _runs(self) -> bool:
         """Whether the thread has not ended."""
-        return self._thread is not None and not self._thread.over.done()
+        return self._thread is not None and not self._thread.exited.done()
 
     def _running(self) -> NodeThread:
         if self._thread is None:
@@ -100,7 +103,7 @@ class Host(NamedValues):
         """Return when the node has ended, or after so many seconds and its `handover`."""
         if self._thread is not None:
             with suppress(TimeoutError):
-                self._thread.over.result(timeout + self.config.handover)
+                self._thread.exited.result(timeout + self.config.handover)
 
     def in_forked_child(self) -> None:
         """This is a forked child of the process in which the node runs."""
@@ -113,7 +116,7 @@ class Host(NamedValues):
         if self._thread is None or self._thread.failure in (None, error):
             return
         if error is None or isinstance(error, NodeError | CrdtError):
-            raise self._thread.closed()
+            raise self._thread.closed_error()
 
     # Calls.
 
@@ -162,7 +165,7 @@ class Host(NamedValues):
         """Let the changes in a `with` block happen as one: see `Node.batch`. The node and all other
         threads that use it wait until the block ends, so it must be short.
         """
-        return batch_in_turn(self._door, lambda: self._node._active().store)
+        return batch_in_turn(self._door, lambda: self._runtime.active_peer().store)
 
     owner = in_turn(Node.owner)
     owners = in_turn(Node.owners)
@@ -178,17 +181,17 @@ class Host(NamedValues):
 
     def limiter(self, name: str, *, rate: int, per: float) -> Limiter:
         """Limit how often something happens at all members together: see `Node.limiter`."""
-        return Limiter(lambda: self._node, name, rate, per)
+        return Limiter(lambda: self._runtime, name, rate, per)
 
     def cache(self, group: str, *, size: int | None = None, ttl: float | None = None) -> Cache:
         """A dictionary of this process, whose values all members can invalidate: see `Node`."""
-        return Cache(lambda: self._node, self._node._caches, group, size, ttl)
+        return Cache(lambda: self._runtime, self._runtime.caches, group, size, ttl)
 
     def drop(self, name: str) -> None:
         """Remove everything under a name that was seen here, whatever its type; `KeyError` when
         there is nothing. A large value goes in steps, between which the node works.
         """
-        while self._door.call(self._node._drop_some, name):
+        while self._door.call(self._runtime.drop_slice, name):
             pass
         self._door.call(self._node.drop, name)
 
@@ -204,7 +207,7 @@ class Host(NamedValues):
     def why(self, name: str) -> list[dict[str, Any]]:
         """The suspicions of a member that are known here, the latest first: see `Node.why`."""
         with self._door.held():
-            self._node._active()
+            self._runtime.active_peer()
             return self._node.why(name)
 
     force_leave = in_turn(Node.force_leave)
@@ -220,9 +223,10 @@ def broadcast_at_once(node: Node, topic: str, payload: Any) -> bool:
     """Send an event in the turn of any thread; False while there is no room. So a thread that sends
     many need not wait for the node's thread each time.
     """
-    sent = node._messaging.broadcast_at_once(topic, payload, node._now())
+    runtime = runtime_of(node)
+    sent = runtime.messaging.broadcast_at_once(topic, payload, runtime.now())
     if sent:
-        node._written()
+        runtime.mark_changed()
     return sent
 
 
@@ -231,9 +235,10 @@ def listen(host: Host, topic: str, hear: Callable[[Broadcast], None]) -> Listene
     as the result is kept. It returns at once, raises nothing, and may `say`.
     """
     listener = Listener(topic, hear)
-    with host._door.held():
-        host._node._active()
-        host._node._messaging.readers.add(listener)
+    runtime = runtime_of(host)
+    with runtime.lock.held():
+        runtime.active_peer()
+        runtime.messaging.readers.add(listener)
     return listener
 
 
@@ -241,13 +246,13 @@ def say(host: Host, topic: str, payload: Any) -> None:
     """Send an event from within the function of a listener, as soon as there is room."""
     with suppress(NodeClosed):
         if not broadcast_at_once(host, topic, payload):
-            host._node._messaging.broadcast_soon(topic, payload)
+            runtime_of(host).messaging.broadcast_soon(topic, payload)
 
 
 class ReadsChanges:
     """What the iterators over changes share."""
 
-    _door: SharedDoor
+    _door: SharedNodeLock
     _reader: Reader[Any]
 
     @property

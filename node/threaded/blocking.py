@@ -19,6 +19,7 @@ import trio
 from coterie.crdt.values import DELETED
 from coterie.gossip import Address, MemberEvent, QueryAnswered, QuorumView
 from coterie.node.config import Config
+from coterie.node.coordination.handles import runtime_of
 from coterie.node.coordination.leadership import Candidate, Term
 from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
@@ -30,7 +31,7 @@ from coterie.node.errors import CallTimeout, ForkedError, NodeClosed, NodeError
 from coterie.node.keyring import CONFIRMED, Secret
 from coterie.node.messaging import Answerer, Broadcast, Question, Selection
 from coterie.node.node import Node
-from coterie.node.node_lock import SharedDoor, within_call
+from coterie.node.node_lock import SharedNodeLock, nested_call_error
 from coterie.node.real_clock import monotonic
 from coterie.node.subscriptions import YET, Change, Lagged, Nothing, Reader
 from coterie.node.threaded.base import Host, ReadsAnswers, ReadsChanges, broadcast_at_once
@@ -83,7 +84,7 @@ class BlockingNode(Host):
         if after_fork not in ("refuse", "rejoin"):
             raise ValueError(f'after_fork is "refuse" or "rejoin", not {after_fork!r}')
         super().__init__(config)
-        self.services = BlockingServices(lambda: self._node)
+        self.services = BlockingServices(lambda: self._runtime)
         """What the processes of the cluster offer, and where."""
         self.keys = BlockingKeys(self)
         """The secrets with which members get into the cluster."""
@@ -108,13 +109,15 @@ class BlockingNode(Host):
     def in_forked_child(self) -> None:
         """This is a forked child of the process in which the node runs."""
         thread, self._thread = self._thread, None
-        if self._siblings is None or (thread is not None and thread.over.done()):
+        if self._siblings is None or (thread is not None and thread.exited.done()):
             return
         if self._node.phase != "new":  # else this process was forked before its parent had rejoined
             self._parent = self._node.address
         self.config = self._siblings.config(self.config, self._parent)
-        self._node = self._node.in_child(self.config)  # at once: the first call is one of this node
-        self._door.start_with_first_call(partial(self._rejoin, Lock()))
+        self._use_runtime(
+            self._runtime.successor_in_child(self.config)
+        )  # at once: the first call is one of this node
+        self._door.start_on_first_call(partial(self._rejoin, Lock()))
         expect_end(self)  # so that a child of this process, forked before it has rejoined, does too
         Thread(target=self._rejoin_soon, daemon=True).start()
 
@@ -122,8 +125,8 @@ class BlockingNode(Host):
         with starting:
             if self._thread is None:
                 self.start()
-            elif self._thread.over.done():
-                raise self._thread.closed()
+            elif self._thread.exited.done():
+                raise self._thread.closed_error()
 
     def _rejoin_soon(self) -> None:
         """Become a member also without a call; but not in a process that soon ends, or that only
@@ -147,10 +150,10 @@ class BlockingNode(Host):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._thread is not None:
-            if self._door.mine and not self._thread.over.done():
-                raise within_call()
+            if self._door.held_by_caller and not self._thread.exited.done():
+                raise nested_call_error()
             self._thread.stop()
-            self._thread.over.result()
+            self._thread.exited.result()
             self._tell_failure(error)
 
     async def __aenter__(self) -> Never:
@@ -211,7 +214,7 @@ class BlockingNode(Host):
 
     def presence(self, topic: str) -> BlockingPresence:
         """Who is here: entries that belong to a member, and vanish with it."""
-        return BlockingPresence(lambda: self._node, topic)
+        return BlockingPresence(lambda: self._runtime, topic)
 
     def owner_changes(
         self,
@@ -334,7 +337,9 @@ class BlockingReader(Generic[T]):
     item goes to one of them.
     """
 
-    def __init__(self, door: SharedDoor, reader: Reader[T], timeout: float | None = None) -> None:
+    def __init__(
+        self, door: SharedNodeLock, reader: Reader[T], timeout: float | None = None
+    ) -> None:
         self._door = door
         self._reader = reader
         self._timeout = timeout
@@ -367,8 +372,8 @@ class BlockingReader(Generic[T]):
             if item is not YET:
                 return item  # type: ignore[no-any-return]
             try:
-                if self._door.mine:
-                    raise within_call()
+                if self._door.held_by_caller:
+                    raise nested_call_error()
                 news.get(timeout=None if end is None else max(0.0, end - monotonic()))
             except Empty:
                 raise CallTimeout(f"there was no item for {timeout} s") from None
@@ -387,7 +392,7 @@ class BlockingExactLimiter(ExactShare):
     """Limits how often something happens, and never lets more through: see `ExactLimiter`."""
 
     def __init__(self, host: BlockingNode, name: str, rate: int, per: float) -> None:
-        super().__init__(lambda: host._node, name, rate, per)
+        super().__init__(lambda: runtime_of(host), name, rate, per)
         self._host = host
 
     def hit(self, key: Any = "", n: int = 1, *, timeout: float = 1.0) -> bool:
@@ -401,7 +406,7 @@ class BlockingExactLimiter(ExactShare):
 class BlockingPresence(Presence):
     """The entries of one topic: see `Presence`."""
 
-    _door: SharedDoor
+    _door: SharedNodeLock
 
     def watch(  # type: ignore[override]  # as all iterators of this kind of node
         self, *, timeout: float | None = None
@@ -417,7 +422,7 @@ class BlockingShardedMap:
 
     def __init__(self, host: BlockingNode, name: str) -> None:
         self._host = host
-        self._map = ShardedMap(lambda: host._node, name)
+        self._map = ShardedMap(lambda: runtime_of(host), name)
         self.name = name
 
     def put(
@@ -489,7 +494,7 @@ class BlockingKeys:
 class BlockingServices(Services):
     """What the processes of the cluster offer, and where: see `Services`."""
 
-    _door: SharedDoor
+    _door: SharedNodeLock
 
     def watch(  # type: ignore[override]  # as all iterators of this kind of node
         self, name: str, *, timeout: float | None = None

@@ -18,7 +18,7 @@ from threading import Event, Thread, local
 from traceback import walk_tb
 
 from coterie.node.log_prefix import log
-from coterie.node.node_lock import is_within
+from coterie.node.node_lock import is_any_lock_held
 
 
 class LogThread(logging.Filter):
@@ -35,7 +35,7 @@ class LogThread(logging.Filter):
         self._records: SimpleQueue[logging.LogRecord | Event] = SimpleQueue()
         self._thread: Thread | None = None
 
-    def mark(self) -> None:
+    def register_current_thread(self) -> None:
         """From now on, the records of this thread are logged by the other one."""
         self._marked.here = True
         if self._thread is None:
@@ -44,7 +44,7 @@ class LogThread(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Log a record, here or in the other thread. False: then `logging` does not, too."""
-        if getattr(self._marked, "here", False) or is_within():
+        if getattr(self._marked, "here", False) or is_any_lock_held():
             self._records.put(record)
         else:
             self._log(record)

@@ -14,12 +14,11 @@ from functools import wraps
 from typing import Any
 from weakref import WeakSet
 
-from trio._core._thread_cache import THREAD_CACHE
-
 from coterie.node import node_lock  # noqa: F401  # its fork handlers must be registered first
 from coterie.node.config import Config, HostName, place_of
 from coterie.node.errors import NodeError, StartError
 from coterie.node.network.addresses import is_this_machine, split_join
+from coterie.node.private_apis import forget_idle_worker_threads
 from coterie.node.real_clock import monotonic
 from coterie.node.threaded.log_thread import log_thread
 
@@ -133,7 +132,7 @@ def after_fork() -> None:
     """This is a forked child: the nodes stay with its parent."""
     nodes = list(_running)
     _running.clear()
-    THREAD_CACHE._idle_workers.clear()  # they stayed with the parent: trio would wait for them
+    forget_idle_worker_threads()
     for node in nodes:
         node.in_forked_child()
 

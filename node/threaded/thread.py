@@ -1,4 +1,4 @@
-"""One run of a node in a daemon thread, and the calls that are carried out there."""
+"""Runs a node in a daemon thread, and executes calls from other threads there."""
 
 from __future__ import annotations
 
@@ -14,211 +14,218 @@ import trio
 
 from coterie.crdt import CausalContext
 from coterie.node.config import Config
-from coterie.node.driver import PACE
+from coterie.node.driver import WRITE_COALESCE_SECONDS
 from coterie.node.durations import NS
 from coterie.node.errors import NodeClosed, NodeError
 from coterie.node.node import Node
-from coterie.node.node_lock import SharedDoor, within_call
+from coterie.node.node_lock import SharedNodeLock, nested_call_error
 from coterie.node.real_clock import RealClock, monotonic
+from coterie.node.runtime import RecoverDirectory, Runtime
 from coterie.node.threaded.log_thread import log_thread
 
 log = logging.getLogger("coterie")
 
-CATCH_UP = 5.0
-"""Limit on the seconds for which the first call of a forked process waits for the data that its
-parent had: the parent may have ended, and no other member have it."""
+PARENT_DATA_TIMEOUT_SECONDS = 5.0
+"""Maximum time for which the first call in a forked child waits for the data that the parent had.
+The parent may have exited before any other member received the data."""
 
 T = TypeVar("T")
 
 
-class SharedNode(Node):
-    """A node whose thread takes turns with all others."""
+class ThreadedRuntime(Runtime):
+    """The runtime of a node that has its own thread and can be called from any thread.
 
-    _DOOR = SharedDoor
-    _door: SharedDoor
-    inherited: CausalContext | None = None
-    """What the parent's node had seen when this process was forked."""
+    Each run has a new runtime, created by `successor`.
+    """
 
-    async def _start(self) -> None:
-        await super()._start()
-        self._guarded.move(self._started().store)
+    lock: SharedNodeLock
+    parent_context: CausalContext | None = None
+    """In a forked child, the updates that the parent's node had seen at the time of the fork."""
 
-    async def open(self) -> None:
-        """Let the calls of other threads begin."""
-        if self.inherited is not None:
-            store = self._started().store
-            with trio.move_on_after(CATCH_UP):
-                while not store.context.covers(self.inherited):  # noqa: ASYNC110  # it has no event
-                    await trio.sleep(PACE)
-        self._door.admit()
+    async def start(self, recover_directory: RecoverDirectory) -> None:
+        await super().start(recover_directory)
+        self.values.move(self.started_peer().store)
 
-    def again(self, config: Config) -> Self:
-        """The next node of the same host: the values that this one handed out go on in it."""
-        node = type(self)(config)
-        node.START = self.START  # type: ignore[misc]
-        node._door, node._guarded = self._door, self._guarded
-        node._caches = self._caches
-        return node
+    async def admit_callers(self) -> None:
+        """Allow calls from other threads. A forked child first waits for its parent's data."""
+        if self.parent_context is not None:
+            store = self.started_peer().store
+            with trio.move_on_after(PARENT_DATA_TIMEOUT_SECONDS):
+                while not store.context.covers(self.parent_context):  # noqa: ASYNC110  # no event
+                    await trio.sleep(WRITE_COALESCE_SECONDS)
+        self.lock.admit_callers()
 
-    def in_child(self, config: Config) -> Self:
-        """The node of a forked process, which goes on for this one of its parent."""
-        node = self.again(config)
-        node.inherited = self.inherited if self._peer is None else self._peer.context()
-        return node
+    def successor(self, config: Config) -> Self:
+        """Return the runtime for the next run. Open values and caches carry over to it."""
+        runtime = type(self)(config, self.start_hint, self.lock)
+        runtime.values, runtime.caches = self.values, self.caches
+        return runtime
 
-    async def _drive(self, until: Callable[[], Awaitable[None]]) -> None:
+    def successor_in_child(self, config: Config) -> Self:
+        """Return the runtime that replaces the parent's runtime in a forked child."""
+        runtime = self.successor(config)
+        runtime.parent_context = self.parent_context if self.peer is None else self.peer.context()
+        return runtime
+
+    async def drive(self, until: Callable[[], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._pass_changes_on)
-            await super()._drive(until)
+            nursery.start_soon(self._forward_changes)
+            await super().drive(until)
             nursery.cancel_scope.cancel()
 
-    def _now(self) -> int:
+    def now(self) -> int:
+        # Other threads cannot read trio's clock, but `RealClock` has the same source.
         return round(monotonic() * NS)
 
-    async def _pass_changes_on(self) -> None:
-        """Have the driver send what other threads have changed, at most once in `PACE`."""
+    async def _forward_changes(self) -> None:
+        """Wake the driver after changes by other threads, at most once per coalescing interval."""
         changed = trio.Event()
-        changed.set()  # before this task there was another, which may have been told
-        self._door.look = lambda: changed.set()  # noqa: PLW0108  # of each next one
+        # A notification may have gone to the previous instance of this task.
+        changed.set()
+        self.lock.on_changes = lambda: changed.set()  # noqa: PLW0108  # `changed` is rebound
         while True:
             await changed.wait()
             changed = trio.Event()
-            self._driver.wake()
-            with self._door.looking():
-                await trio.sleep(PACE)
+            self.driver.wake()
+            with self.lock.coalesce_wakeups():
+                await trio.sleep(WRITE_COALESCE_SECONDS)
 
 
 class NodeThread:
-    """Runs a node in a daemon thread until `stop` is called or the node has failed."""
+    """Runs a node in a daemon thread until `stop` is called or the node fails.
 
-    def __init__(self, node: SharedNode, host: object) -> None:
-        """`host` lives as long as the thread: the end of the program finds it, and lets it leave,
-        also when the program kept nothing but a value of it.
-        """
-        self.node = node
+    The thread keeps `owner` alive. The exit handler can therefore find the owner and make it leave,
+    even if the application has kept only a replicated value.
+    """
+
+    def __init__(self, node: Node, runtime: ThreadedRuntime, owner: object) -> None:
+        self._node = node
+        self._runtime = runtime
         self.started: Future[None] = Future()
-        """Done when the node runs; has the error when it did not start."""
-        self.over: Future[None] = Future()
-        """Done when the thread has ended."""
+        """Completes when the node is running, or fails with the startup error."""
+        self.exited: Future[None] = Future()
+        """Completes when the thread has exited."""
         self.failure: BaseException | None = None
-        """The error that ended the node."""
+        """The error that stopped the node, if any."""
         self._token: trio.lowlevel.TrioToken | None = None
         self._stopping = False
-        self._calls: trio.Nursery | None = None
-        self._open: dict[Future[Any], None] = {}
-        """The calls that have no result yet."""
+        self._call_nursery: trio.Nursery | None = None
+        self._pending_calls: dict[Future[Any], None] = {}
         name = f"coterie {node.name}"
-        self._thread = Thread(target=self._run, args=(host,), name=name, daemon=True)
+        self._thread = Thread(target=self._run, args=(owner,), name=name, daemon=True)
         self._thread.start()
 
-    def _run(self, host: object) -> None:  # noqa: ARG002  # kept alive
-        log_thread.mark()
-        door = self.node._door
-        door.begin()
+    def _run(self, owner: object) -> None:  # noqa: ARG002  # only kept alive
+        log_thread.register_current_thread()
+        lock = self._runtime.lock
+        lock.on_thread_start()
         try:
-            trio.run(self._live, clock=RealClock(), instruments=[door])
-        except BaseException as error:  # noqa: BLE001  # raised in the threads that call
+            trio.run(self._main, clock=RealClock(), instruments=[lock])
+        except BaseException as error:  # noqa: BLE001  # re-raised in the calling threads
             self.failure = error
         finally:
-            door.end()
-            self._end()
+            lock.on_thread_exit()
+            self._on_exit()
 
-    async def _live(self) -> None:
+    async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         self._scope, self._stop = trio.CancelScope(), trio.Event()
         with self._scope:
             if self._stopping:
                 self._scope.cancel()
-            async with self.node, trio.open_nursery() as nursery:
-                self._calls = nursery
-                await self.node.open()
-                self._settle_aside(self.started)
+            async with self._node, trio.open_nursery() as nursery:
+                self._call_nursery = nursery
+                await self._runtime.admit_callers()
+                self._complete_unlocked(self.started)
                 await self._stop.wait()
                 nursery.cancel_scope.cancel()
 
-    def _end(self) -> None:
-        self._settle(self.over)
+    def _on_exit(self) -> None:
+        self._complete(self.exited)
         if not self.started.done():
-            self._settle(self.started, error=self.closed())
+            self._complete(self.started, error=self.closed_error())
         elif self.failure is not None:
-            log.error("the node %s has ended: %s", self.node.name, self.failure)
-        for future in list(self._open):
-            self._settle(future, error=self.closed())
+            log.error("the node %s has stopped: %s", self._node.name, self.failure)
+        for future in list(self._pending_calls):
+            self._complete(future, error=self.closed_error())
 
-    def closed(self) -> BaseException:
-        """The error of a call to a node that has ended."""
+    def closed_error(self) -> BaseException:
+        """Return the error for a call to a node that has stopped."""
         if isinstance(self.failure, NodeError):
             return self.failure
         if self.failure is not None:
             error = NodeError("the node has failed", why=repr(self.failure))
             error.__cause__ = self.failure
             return error
-        return NodeClosed("the node has left", remedy="a new one")
+        return NodeClosed("the node has left", remedy="start a new node")
 
     def stop(self) -> None:
-        """Begin to leave; a start that still waits is given up."""
+        """Start leaving the cluster, or cancel a startup that is still in progress."""
         self._stopping = True
-        self._soon(self._leave)
+        self._schedule(self._on_stop)
 
-    def _leave(self) -> None:
+    def _on_stop(self) -> None:
         if self.started.done():
             self._stop.set()
         else:
             self._scope.cancel()
 
-    def call(self, function: Callable[..., T], *args: Any, **named: Any) -> T:
-        """The result of a function that runs in the node's thread and does not wait."""
+    def call(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Run the synchronous `function` in the node's thread, and return its result."""
         if get_ident() == self._thread.ident:
-            return function(*args, **named)
-        if self.node._door.mine:  # the node's thread waits for this one
-            raise within_call("a call within a call")
+            return function(*args, **kwargs)
+        # Waiting would deadlock, because the node's thread is waiting for the caller's lock.
+        if self._runtime.lock.held_by_caller:
+            raise nested_call_error("a call within a call")
         future: Future[T] = Future()
 
         def run() -> None:
             try:
-                self._settle_aside(future, function(*args, **named))
-            except Exception as error:  # noqa: BLE001  # raised in the thread that called
-                self._settle_aside(future, error=error)
+                self._complete_unlocked(future, function(*args, **kwargs))
+            except Exception as error:  # noqa: BLE001  # re-raised in the calling thread
+                self._complete_unlocked(future, error=error)
 
-        self._send(future, run)
+        self._dispatch(future, run)
         return future.result()
 
     def submit(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
-        """Let a function that may wait run in the node's thread, until the future is cancelled."""
-        if self.node._door.mine:
-            raise within_call()
+        """Run the async `function` in the node's thread. Cancelling the future cancels the call."""
+        if self._runtime.lock.held_by_caller:
+            raise nested_call_error()
         future: Future[T] = Future()
-        scope, context = trio.CancelScope(), copy_context()  # a trace goes on in the node's thread
+        # The copied context lets an OpenTelemetry trace continue in the node's thread.
+        scope, context = trio.CancelScope(), copy_context()
 
         async def run() -> None:
             with scope:
                 try:
-                    self._settle_aside(future, await function())
-                except Exception as error:  # noqa: BLE001  # raised in the thread that called
-                    self._settle_aside(future, error=error)
+                    self._complete_unlocked(future, await function())
+                except Exception as error:  # noqa: BLE001  # re-raised in the calling thread
+                    self._complete_unlocked(future, error=error)
 
-        def begin() -> None:
-            with suppress(RuntimeError):  # the nursery is closed: `_end` settles it
-                assert self._calls is not None
-                context.run(self._calls.start_soon, run)
+        def spawn() -> None:
+            # If the nursery is already closed, `_on_exit` fails the future.
+            with suppress(RuntimeError):
+                assert self._call_nursery is not None
+                context.run(self._call_nursery.start_soon, run)
 
-        def done(_: Future[T]) -> None:
+        def on_done(_: Future[T]) -> None:
             if future.cancelled():
-                self._open.pop(future, None)
-                self._soon(scope.cancel)
+                self._pending_calls.pop(future, None)
+                self._schedule(scope.cancel)
 
-        future.add_done_callback(done)
-        self._send(future, begin)
+        future.add_done_callback(on_done)
+        self._dispatch(future, spawn)
         return future
 
-    def _send(self, future: Future[Any], job: Callable[[], None]) -> None:
-        self._open[future] = None
-        if self.over.done() or not self._soon(job):
-            self._open.pop(future, None)
-            raise self.closed()
+    def _dispatch(self, future: Future[Any], job: Callable[[], None]) -> None:
+        self._pending_calls[future] = None
+        if self.exited.done() or not self._schedule(job):
+            self._pending_calls.pop(future, None)
+            raise self.closed_error()
 
-    def _soon(self, job: Callable[[], object]) -> bool:
-        """Whether the node's thread will do this job."""
+    def _schedule(self, job: Callable[[], object]) -> bool:
+        """Schedule `job` in the node's thread. Returns False if its trio loop is not running."""
         try:
             if self._token is not None:
                 self._token.run_sync_soon(job)
@@ -226,13 +233,16 @@ class NodeThread:
             return False
         return self._token is not None
 
-    def _settle_aside(self, future: Future[Any], result: Any = None, error: Any = None) -> None:
-        """The same in the node's thread: the future has a lock, which its reader may hold."""
-        self.node._door.aside(self._settle, future, result, error)
+    def _complete_unlocked(
+        self, future: Future[Any], result: Any = None, error: Any = None
+    ) -> None:
+        """Complete `future` with the mutex released: a waiter may hold the future's own lock."""
+        self._runtime.lock.call_unlocked(self._complete, future, result, error)
 
-    def _settle(self, future: Future[Any], result: Any = None, error: Any = None) -> None:
-        self._open.pop(future, None)
-        with suppress(InvalidStateError):  # the caller has cancelled it
+    def _complete(self, future: Future[Any], result: Any = None, error: Any = None) -> None:
+        self._pending_calls.pop(future, None)
+        # The caller may have cancelled the future.
+        with suppress(InvalidStateError):
             if error is None:
                 future.set_result(result)
             else:

@@ -97,7 +97,7 @@ def test_lines_in_the_log_of_a_program_name_coterie(tmp_path, form, line):
 
 
 async def test_the_log_tells_where_no_member_answers(caplog, monkeypatch):
-    monkeypatch.setattr("coterie.node.node.JOIN_SECONDS", 2.0)
+    monkeypatch.setattr("coterie.node.runtime.JOIN_WARNING_SECONDS", 2.0)
     caplog.set_level(logging.WARNING, "coterie")
     async with (
         Node(test_node.config("one")) as one,

@@ -17,7 +17,7 @@ from tests.node.waiting import until
 
 def shared(node):
     """The batch of a node in a thread of its own."""
-    return batch_in_turn(node._door, lambda: node._node._active().store)
+    return batch_in_turn(node._door, lambda: node._runtime.active_peer().store)
 
 
 async def test_under_trio_a_batch_reaches_watchers_and_members_when_it_is_whole():

@@ -27,8 +27,8 @@ class Spy:
     """Notes what is asked of the peer of a node, in order."""
 
     def __init__(self, node: Node) -> None:
-        assert node._peer is not None
-        self.peer = node._peer
+        assert node._runtime.peer is not None
+        self.peer = node._runtime.peer
         self.calls: list[str] = []
         self.times: list[int] = []
         self._receive, self._wake = self.peer.receive, self.peer.wake
@@ -73,7 +73,7 @@ async def test_a_blocked_loop_drains_the_socket_before_it_looks_at_timers() -> N
             for _ in range(5):  # either task may come first
                 await trio.sleep(0.02)
                 spy.peer._timers.set("test", clock() + 10_000_000, lambda _: None)
-                node._driver.perform()
+                node._runtime.driver.perform()
                 await trio.sleep(0.001)  # the timer task sleeps until then
                 spy.calls.clear()
                 spy.times.clear()
@@ -105,14 +105,14 @@ async def test_the_timer_task_wakes_up_for_what_is_due_and_for_nothing_else() ->
 
         def plan(after: float) -> None:
             timers.set("test", clock() + round(after * 1e9), lambda _: fired.set())
-            node._driver.perform()
+            node._runtime.driver.perform()
 
         await trio.testing.wait_all_tasks_blocked()  # the start has a wake-up of its own
         timers.clear()
         plan(0.3)  # a busy machine needs some time until it is stopped
         await trio.lowlevel.checkpoint()
         timers.stop("test")
-        node._driver.perform()
+        node._runtime.driver.perform()
         spy.calls.clear()
         await trio.sleep(0.35)
         assert spy.calls == []
@@ -134,7 +134,7 @@ async def test_a_flood_delays_the_timers_and_does_not_stop_them() -> None:
             drained.append(clock())
             return False
 
-    now = await Driver.catch_up(Flooded())  # type: ignore[arg-type]
+    now = await Driver.drain_backlog(Flooded())  # type: ignore[arg-type]
     assert len(drained) == module.DRAINS_MAX
     assert now >= drained[-1]
 
@@ -151,7 +151,7 @@ async def test_a_drain_that_was_interrupted_is_done_again() -> None:
             return True
 
     before = clock()
-    now = await Driver.catch_up(Interrupted())  # type: ignore[arg-type]
+    now = await Driver.drain_backlog(Interrupted())  # type: ignore[arg-type]
     assert naps == [0.03]
     assert before + 60_000_000 <= now <= clock()
 

@@ -139,8 +139,8 @@ def test_an_erasure_says_who_has_not_confirmed_it(two):
     a, b = two
     a.map("m")["k"] = 1
     a.sync(acks=2, timeout=10)
-    a._node._blocked.add(b.address)
-    b._node._blocked.add(a.address)
+    a._runtime.blocked.add(b.address)
+    b._runtime.blocked.add(a.address)
     done = a.erase("m", timeout=1.0)
     assert (done.complete, "b" in done.waiting) == (False, True)
     a.counter("c").increment()
@@ -152,7 +152,7 @@ def test_members_compare_their_data_on_demand(two):
     a, b = two
     a.map("m").update({f"k{number}": number for number in range(300)})
     a.sync(acks=2, timeout=10)
-    store, replication = b._node._peer.store, b._node._peer._replication
+    store, replication = b._runtime.peer.store, b._runtime.peer._replication
     until(lambda: not replication._unpushed)  # else it would tell of the loss as of a removal
     with b._door.held():
         del store.entries[next(key for key in store.entries if b"k200" in key)]
@@ -283,7 +283,7 @@ def test_a_large_name_is_dropped_in_steps(two):
     a, b = two
     a.map("m").update({f"k{number}": number for number in range(2500)})
     a.sync(acks=2, timeout=20)
-    store, steps = a._node._peer.store, []
+    store, steps = a._runtime.peer.store, []
     remove = store.remove
     store.remove = lambda keys: steps.append(len(keys)) or remove(keys)
     a.drop("m")

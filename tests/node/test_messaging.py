@@ -275,8 +275,10 @@ async def test_a_flood_of_questions_is_declined() -> None:
             await trio.sleep_forever()
 
         node.answer("q", never)
-        peer = node._started()
+        peer = node._runtime.started_peer()
         for number in range(BUSY_MAX + 20):
-            node._messaging.notice(QueryAsked(QueryId("x", 1, number), "q", None, 10**12), peer)
+            node._runtime.messaging.on_effect(
+                QueryAsked(QueryId("x", 1, number), "q", None, 10**12), peer
+            )
         await trio.testing.wait_all_tasks_blocked()
-        assert node._messaging.busy == BUSY_MAX
+        assert node._runtime.messaging.busy == BUSY_MAX

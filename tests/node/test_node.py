@@ -136,7 +136,7 @@ async def test_a_node_that_has_not_met_those_it_was_to_join_is_no_majority() -> 
 
 async def test_sync_returns_after_the_disk_and_the_saving_goes_on(tmp_path: Path) -> None:
     async with Node(config("kept", data_dir=tmp_path)) as node:
-        disk = node._disk
+        disk = node._runtime.disk
         assert disk is not None
         for number in range(1, 6):
             node.counter("visits").increment()
@@ -472,8 +472,8 @@ async def test_tasks_that_sync_together_share_the_work_also_when_one_is_cancelle
     tmp_path: Path,
 ) -> None:
     async with Node(config("a", data_dir=tmp_path)) as node:
-        saved, commits = node._disk._commit, []
-        node._disk._commit = lambda records: commits.append(records) or saved(records)
+        saved, commits = node._runtime.disk._commit, []
+        node._runtime.disk._commit = lambda records: commits.append(records) or saved(records)
         done = []
 
         async def put(key: str, scope: trio.CancelScope) -> None:

@@ -213,7 +213,7 @@ def test_a_signal_handler_calls_a_blocking_node_at_any_line(every):
         notes.check()
         assert node.counter("sold").value == 40 == len(node.presence("shop"))
         with node._door.held():
-            node._node._started().check()
+            node._runtime.started_peer().check()
 
 
 def check_opening(node):
@@ -260,7 +260,7 @@ async def test_a_signal_handler_calls_a_node_under_trio_at_any_line(every):
         assert node.counter("sold").value == 20 == len(node.presence("shop"))
         await node.sync(acks=2, timeout=20)
         assert other.digest() == node.digest()
-        node._started().check()
+        node._runtime.started_peer().check()
 
 
 def test_a_call_whose_outcome_counts_is_refused_within_a_step():
@@ -349,5 +349,5 @@ def test_what_a_call_sets_off_runs_in_the_thread_of_the_node():
     threads = SimpleQueue()
     with BlockingNode(config("a")) as node:
         door = node._door
-        door.call(door.soon, lambda: threads.put(get_ident()))
+        door.call(door.call_soon, lambda: threads.put(get_ident()))
         assert threads.get(timeout=20) == door.thread != get_ident()

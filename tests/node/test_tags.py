@@ -10,7 +10,7 @@ import trio
 
 from coterie.gossip import MemberUpdated
 from coterie.node import Config, ConfigError, Node, NodeClosed
-from coterie.node.node_lock import Door
+from coterie.node.node_lock import NodeLock
 from coterie.node.tags import Tags
 from tests.node.test_node import config, until
 
@@ -20,13 +20,13 @@ class Kept:
 
     def __init__(self) -> None:
         self.written: list[dict[str, str]] = [{"role": "web"}]
-        self._door = Door()
+        self.lock = NodeLock()
         self.tags = Tags(lambda: self)
 
-    def _started(self) -> Any:
+    def started_peer(self) -> Any:
         return SimpleNamespace(tags=self.written[-1])
 
-    def _set_tags(self, tags: dict[str, str]) -> None:
+    def set_tags(self, tags: dict[str, str]) -> None:
         self.written.append(dict(tags))
 
 

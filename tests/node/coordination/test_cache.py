@@ -30,7 +30,7 @@ def node():
 def clock(node, monkeypatch):
     """The node's clock, as a list with one number."""
     now = [1000.0]
-    monkeypatch.setattr(node._node._machine, "uptime", lambda: now[0])
+    monkeypatch.setattr(node._runtime.system, "uptime", lambda: now[0])
     return now
 
 
@@ -466,7 +466,7 @@ def test_values_end_in_virtual_time():
 
 def test_values_that_are_too_old_are_dropped_although_nobody_asks(node, clock, monkeypatch):
     given_back = []
-    monkeypatch.setattr(node._node._machine, "give_back_memory", lambda: given_back.append(1))
+    monkeypatch.setattr(node._runtime.system, "trim_memory", lambda: given_back.append(1))
 
     class Page:
         pass

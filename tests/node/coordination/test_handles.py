@@ -79,7 +79,7 @@ async def test_a_block_of_a_leader_is_cancelled_when_another_one_leads():
                 assert b.leader("job").name == "a"
                 # As after a partition: a leader with a later term is seen.
                 later = [2**62, "b", True]
-                b._peer.presences.add("\0leader job", "", later)
+                b._runtime.peer.presences.add("\0leader job", "", later)
                 await over.wait()
 
 
@@ -185,7 +185,7 @@ def test_a_lost_leadership_leaves_no_trace_in_the_task():
 
     async def lose(node, ending):
         async with node.leadership("job"):
-            node._running().call(node._node._peer.elections.leave)
+            node._running().call(node._runtime.peer.elections.leave)
             await ending()
 
     async def swallows():

@@ -91,18 +91,18 @@ async def test_an_instance_that_stays_critical_is_deregistered(results, monkeypa
 async def test_time_in_which_nobody_looked_does_not_count_as_critical(results, monkeypatch):
     results["a:1"] = ["c"]
     async with Node(config("a")) as a:
-        now = [a._machine.uptime()]
-        monkeypatch.setattr(a._checks, "_uptime", lambda: now[0])
+        now = [a._runtime.system.uptime()]
+        monkeypatch.setattr(a._runtime.checks, "_uptime", lambda: now[0])
         gone = {"deregister_critical_service_after": "1m"}
         a.services.register("web", check={"tcp": "a:1", "interval": "10s", "timeout": "1s", **gone})
-        (running,) = a._checks._running.values()
+        (running,) = a._runtime.checks._running.values()
         for _ in range(5):  # the machine sleeps for an hour each time
-            a._checks._note(running, "critical", "refused")
+            a._runtime.checks._note(running, "critical", "refused")
             now[0] += 3600
         assert running.critical_for == 44
         assert a.services.own()
         for _ in range(2):
-            a._checks._note(running, "critical", "refused")
+            a._runtime.checks._note(running, "critical", "refused")
             now[0] += 10
         assert not a.services.own()
 
@@ -123,7 +123,7 @@ class Restarts:
         return Node(self._config)
 
     def status(self, a):
-        a._checks._miss_reports()
+        a._runtime.checks._miss_reports()
         ((check,),) = a.services.machine_checks().values()
         return check.status
 
@@ -172,7 +172,7 @@ async def test_a_check_that_is_registered_again_keeps_the_age_of_its_report(monk
         time.uptime += at * 3600
         async with time.node() as a:
             a.services.register("job", check={"ttl": "16h", "id": "done"})
-            a._checks._miss_reports()
+            a._runtime.checks._miss_reports()
             if not at:
                 a.services.report("done", "passing")
             status = "critical" if time.uptime > 16 * 3600 else "passing"

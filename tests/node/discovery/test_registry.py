@@ -206,11 +206,11 @@ async def test_services_survive_a_restart_with_a_data_directory(tmp_path):
 async def test_a_command_that_another_member_wrote_is_never_run(tmp_path):
     async with Node(config("a", data_dir=tmp_path)) as a:
         a.services.register("web", check={"ttl": "1h"})
-        record = a._peer.services.get("web")
+        record = a._runtime.peer.services.get("web")
         forged = record._replace(rest={"checks": [{"command": "id", "id": "service:web"}]})
-        a._peer.services.put("web", forged)
+        a._runtime.peer.services.put("web", forged)
     async with Node(config("a", data_dir=tmp_path)) as a:
-        assert a._checks.number == 0
+        assert a._runtime.checks.number == 0
         a.services.register("web", check={"command": "true"})
         await until(lambda: a.services.healthy("web"))
 

@@ -70,7 +70,7 @@ def test_a_cancelled_call_is_given_up_and_the_node_goes_on():
                     await asyncio.wait_for(a.sync(acks=5, timeout=1000), 0.02)
                 with pytest.raises(TimeoutError):
                     await asyncio.wait_for(anext(a.events()), 0.02)
-            until(lambda: not a._thread._open)
+            until(lambda: not a._thread._pending_calls)
             a.counter("visits").increment()
             await a.sync(acks=1, timeout=20)
 
@@ -131,7 +131,7 @@ def test_a_cancelled_start_leaves_nothing(caplog):
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        await asyncio.to_thread(a._thread.over.result, 20)
+        await asyncio.to_thread(a._thread.exited.result, 20)
         async with a:
             assert a.phase == "running"
 

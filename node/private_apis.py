@@ -1,0 +1,39 @@
+"""Wrappers around the private parts of the standard library and trio that a node depends on.
+
+None of these has a public equivalent. `tests/node/test_private_apis.py` fails if one changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import methodcaller
+from weakref import WeakSet, WeakValueDictionary
+
+import trio
+from trio._core._thread_cache import THREAD_CACHE
+
+is_owned: Callable[[object], bool] = methodcaller("_is_owned")
+"""Return whether the calling thread holds the given `threading.RLock`.
+
+Tracking the owner in a separate variable would not work: a signal handler can run between acquiring
+the lock and setting the variable. This is a `methodcaller` because every write calls it.
+"""
+
+
+def protect_weakref_callbacks() -> None:
+    """Make trio defer Ctrl-C while a weak collection removes a dead reference.
+
+    Python runs these callbacks whenever an object is freed. A `KeyboardInterrupt` raised inside a
+    callback would be printed and then lost. trio marks the code object, so this covers every
+    instance of both classes.
+    """
+    for collection in (WeakSet[object](), WeakValueDictionary[object, object]()):
+        trio.lowlevel.enable_ki_protection(collection._remove)  # type: ignore[attr-defined]
+
+
+def forget_idle_worker_threads() -> None:
+    """Empty trio's thread cache in a forked child.
+
+    The idle worker threads exist only in the parent, so a job given to them would never run.
+    """
+    THREAD_CACHE._idle_workers.clear()

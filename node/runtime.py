@@ -1,0 +1,725 @@
+"""The machinery behind a `Node`: startup, background tasks, event delivery and shutdown.
+
+A `Runtime` owns the resources of one node: the socket, the disk, the `gossip.Peer` and the `Driver`
+that connects them. `Node` and the handles that it returns (services, keys, tags, caches and so on)
+implement the public API on top of it.
+
+Startup acquires each resource in turn and registers its cleanup on an exit stack, so a failure at
+any point releases everything acquired so far. The background tasks then run in two phases, both
+shielded from cancellation:
+
+1. The driver and all other tasks run until `stop` is called or a task fails. After `stop`, the node
+   leaves the cluster while these tasks are still running.
+2. The driver runs again on its own, to complete the leave if a failure cut the first phase short.
+   Finally the store is frozen, subscriptions are closed and pending records are committed to disk.
+
+A stopped runtime can be started again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+from typing import Any, BinaryIO, ParamSpec, TypeVar
+from weakref import WeakSet
+
+import trio
+
+from coterie import gossip
+from coterie.crdt import CrdtError, Guarded
+from coterie.crdt.erasure import remove_counter_tombstones
+from coterie.gossip.effects import Trouble
+from coterie.gossip.members.address_discovery import AddressFrom
+from coterie.gossip.members.reconnect import CommonPorts
+from coterie.gossip.replication.lanes import LANE_TIMEOUT
+from coterie.node.config import Config, HostName, place_of
+from coterie.node.coordination.cache import CachedValues
+from coterie.node.coordination.limiter_stats import LIMITS, LimiterStats
+from coterie.node.coordination.ownership import OwnerReader
+from coterie.node.diagnosis.process_stats import VITALS, vitals
+from coterie.node.diagnosis.reachability import REACH, unreached_payload
+from coterie.node.discovery.checks import Checks
+from coterie.node.discovery.instances import InstanceCache, LoadBalancer
+from coterie.node.discovery.registry import Services
+from coterie.node.driver import Driver, clock
+from coterie.node.durations import NS
+from coterie.node.errors import NodeClosed, NotStarted, StartError, ungrouped
+from coterie.node.key_derivation import as_key, cluster_key
+from coterie.node.local_group.group import Group
+from coterie.node.local_group.well_known_port import CommonPort, common_ports
+from coterie.node.log_events import log_event
+from coterie.node.messaging import Messaging
+from coterie.node.network.addresses import text_of
+from coterie.node.network.seeds import Found, Seeds
+from coterie.node.network.udp import is_loopback
+from coterie.node.node_lock import NodeLock, ValueClosed, uninterrupted
+from coterie.node.storage import backup
+from coterie.node.storage.backup import Restored
+from coterie.node.storage.capacity import limits_of
+from coterie.node.storage.disk import Disk
+from coterie.node.storage.erasure import ERASED, is_gone
+from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watchers
+from coterie.node.system import Machine, Socket, gc_paused, system_for
+from coterie.node.warning_messages import conflict, hint, sentence
+
+log = logging.getLogger("coterie")
+
+POLL_SECONDS = 0.1
+"""How often a waiting call rechecks its condition when no datagram arrives."""
+
+LANE_POLL_SECONDS = 0.002
+"""How often a starting node checks whether it has inherited a counter lane."""
+
+SIBLING_JOIN_TIMEOUT_SECONDS = 0.1
+"""Maximum time that startup waits for a response from another process of the local group."""
+
+JOIN_WARNING_SECONDS = 10.0
+"""How long a join address may stay unresponsive before a warning is logged."""
+
+JOIN_RETRY_SECONDS = 1.0
+"""Interval between join requests to an unresponsive address."""
+
+FORCE_LEAVE_TOPIC = "coterie.gone"
+"""Topic of the query that makes all members stop expecting a member that is not in their tables."""
+
+CACHE_PURGE_SECONDS = 1.0
+"""Interval between purges of expired cache entries."""
+
+IDLE_CACHE_PURGE_SECONDS = 10.0
+"""The purge interval while the node has no caches. The first entries of the first cache can stay in
+memory this long after they expire."""
+
+MAX_PURGES_BEFORE_TRIM = 10
+"""Maximum number of purges before freed memory is returned to the operating system. Returning it
+more often would slow down a busy cache, which needs the memory again."""
+
+P = ParamSpec("P")
+R = TypeVar("R")
+AnyReader = TypeVar("AnyReader", bound=Reader[Any])
+
+RecoverDirectory = Callable[[Config], Awaitable[None]]
+"""Runs a temporary member with the given settings until its data and rights are handed off."""
+
+
+@uninterrupted
+class Runtime:
+    """Starts and stops a node, runs its background tasks, and gives access to its components.
+
+    Args:
+        config: The node's settings.
+        start_hint: How to start the node, for the error raised when it has not been started.
+        lock: The lock that serializes access to the node.
+    """
+
+    # The following components are created by `start`.
+    system: Machine
+    driver: Driver
+    seeds: Seeds
+    checks: Checks
+    instance_cache: InstanceCache
+    load_balancer: LoadBalancer
+
+    def __init__(self, config: Config, start_hint: str, lock: NodeLock) -> None:
+        self.config = config
+        """The effective settings. A local group fills in some of them at startup."""
+        self.start_hint = start_hint
+        self.lock = lock
+        self.values = Guarded(lock)
+        """The replicated values that the application has opened."""
+        self.is_running = False
+        """True from the beginning of startup until the end of shutdown."""
+        self.peer: gossip.Peer | None = None
+        """The protocol state. None before the first start; still set after shutdown."""
+        self.disk: Disk | None = None
+        self.well_known_ports: CommonPorts | None = None
+        """The ports through which other hosts join the local group, if they can."""
+        self.is_recovering = False
+        """Whether this is a temporary member that recovers an unused data subdirectory."""
+        self.blocked: set[gossip.Address] = set()
+        """Addresses that fault injection has cut off."""
+        # Subscriptions are held weakly, so they end when the application drops them.
+        self.event_readers: WeakSet[EventReader[gossip.MemberEvent]] = WeakSet()
+        self._other_readers: WeakSet[Reader[Any]] = WeakSet()
+        self.watchers = Watchers()
+        """The watches and running backups that must be notified of changes to the store."""
+        self.caches: dict[str, CachedValues] = {}
+        """The local caches, by group."""
+        self.limiter_stats = LimiterStats()
+        self.on_erase: Callable[..., Awaitable[None]] | None = None
+        """Erases data that is stored outside the node, such as an agent's audit log."""
+        self.services = Services(lambda: self)
+        self.messaging = Messaging(self.active_peer, clock, self.apply)
+        self._original_config = config
+        self._exit_stack = AsyncExitStack()
+        self._is_stopped = False
+        self._socket: Socket | None = None
+        self._group: Group | None = None
+        self._current_flush: trio.Event | None = None
+        """Set when the `flush_writes` call in progress ends."""
+        self._last_successful_flush: trio.Event | None = None
+        self._deferred_effects: list[object] | None = None
+        """Effects for the application that are held back until startup has returned."""
+        self._register_internal_queries()
+
+    def _register_internal_queries(self) -> None:
+        answer, peer = self.messaging.answer, self.started_peer
+        answer(REACH, lambda _: unreached_payload(peer().unreached()))
+        answer(FORCE_LEAVE_TOPIC, lambda question: self._on_force_leave(question.payload))
+        answer(ERASED, lambda question: self._confirm_erasure(question.payload))
+        answer(LIMITS, lambda _: self.limiter_stats.payload())
+        answer(VITALS, lambda question: vitals(peer(), question.payload))
+
+    # Access to the peer.
+
+    def unlocked_peer(self) -> gossip.Peer:
+        """Return the peer in any thread, for reading attributes that never change."""
+        if self.peer is None:
+            raise self._not_started_error()
+        return self.peer
+
+    def started_peer(self) -> gossip.Peer:
+        """Return the peer, even if the node has left.
+
+        Raises:
+            NodeClosed: The node was never started.
+            NodeError: The calling thread may not access the node.
+        """
+        if self.peer is None:
+            raise self._not_started_error()
+        self.lock.check()
+        return self.peer
+
+    def _not_started_error(self) -> NotStarted:
+        return NotStarted("the node was not started", remedy=self.start_hint)
+
+    def active_peer(self) -> gossip.Peer:
+        """Return the peer like `started_peer`, but raise `NodeClosed` if the node has left."""
+        peer = self.started_peer()
+        if peer.phase == "left" or self._is_stopped:
+            raise NodeClosed("the node has left", remedy="start a new Node")
+        return peer
+
+    def apply(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call `function` under the lock and perform the peer's effects, in the node's thread."""
+        return self.driver.apply(function, *args, **kwargs)
+
+    def mark_changed(self) -> None:
+        """Record a local change, so that the driver sends it after the next task switch."""
+        self.lock.news = True
+
+    def now(self) -> int:
+        """Return the peer's time in nanoseconds, in any thread that may call the node."""
+        return clock()
+
+    # Startup.
+
+    async def start(self, recover_directory: RecoverDirectory) -> None:
+        """Acquire the node's resources and start its background tasks.
+
+        The same task must call `stop` afterwards, even if this method raises.
+        """
+        self._recover_directory = recover_directory
+        with ungrouped():
+            self._exit_stack.callback(self._release_resources)
+            self.is_running = True
+            peer, join_addresses = await self._create_components()
+            await self._start_tasks(peer, join_addresses)
+            await self._wait_for_siblings(peer)
+            if peer.awaits_lane:
+                await self._wait_for_lane(peer)
+
+    async def _create_components(self) -> tuple[gossip.Peer, Sequence[gossip.Address]]:
+        """Open the socket and the disk, and return the new peer and the addresses to join."""
+        self.lock.open()
+        self.system = system = system_for(self._original_config)
+        self._socket, local_address = system.listen(*self._original_config.bind_addresses)
+        self.lock.release_port = self._socket.close
+        self._group = system.group(self._original_config)
+        if self._group is not None:
+            self.config = await self._group.enter(local_address)
+            if not is_loopback(self.config.bind_address.host):
+                self.well_known_ports = common_ports(str(self.config.cluster), self.config.join)
+        self._open_disk()
+
+        # `bind` may name a network interface, whose addresses can change. Pin the current ones.
+        bound = replace(self.config, bind=text_of(self.config.bind_addresses))
+        self.seeds = Seeds(self.config.join, partial(system.is_other, bound, local_address))
+        join_addresses = (await self.seeds.look_up()).addresses
+        if self._group is not None:
+            join_addresses = [*join_addresses, *self._group.joins]
+        await trio.lowlevel.checkpoint_if_cancelled()
+
+        advertised = system.announced(self.config, local_address, self.seeds.resolved)
+        key = await self._derive_cluster_key()
+        with gc_paused():
+            self.peer = peer = self._create_peer(key, *advertised)
+        self.driver = Driver(
+            peer, system, self._socket, self.disk, self.blocked, self._on_effect, self.lock
+        )
+        self.checks = Checks(peer, system, self.lock)
+        self.instance_cache, self.load_balancer = InstanceCache(peer, system), LoadBalancer(system)
+        log.info(
+            "listening: gossip=%s", peer.address, extra=log_event("agent.listening", "address")
+        )
+        if self._group is not None:
+            self._group.show(peer, self._on_sibling_killed)
+        return peer, join_addresses
+
+    def _open_disk(self) -> None:
+        if self.config.disk_key is not None and self.config.data_dir is None:
+            log.warning(
+                "the disk key is unused because there is no data directory to encrypt",
+                extra=log_event("secret.unused"),
+            )
+        if self.config.data_dir is not None:
+            secrets = self.config.disk_secrets
+            if not all(map(as_key, secrets)):
+                log.warning(
+                    "a disk key was not generated by `coterie keygen`: an attacker who steals the"
+                    " disk can brute-force a passphrase",
+                    extra=log_event("secret.weak"),
+                )
+            with gc_paused():
+                self.disk = self.system.disk(place_of(self.config.data_dir), secrets)
+
+    async def _derive_cluster_key(self) -> bytes:
+        """Return the cluster's encryption key. A passphrase is stretched in a worker thread."""
+        secret, cluster = self.config.secret_bytes, self.config.cluster
+        if not secret or as_key(secret) is not None:
+            return cluster_key(secret, cluster)
+        log.warning(
+            "the secret was not generated by `coterie keygen`: an attacker who captures a single"
+            " datagram can brute-force a passphrase",
+            extra=log_event("secret.weak"),
+        )
+        limiter = trio.CapacityLimiter(1)
+        return await trio.to_thread.run_sync(cluster_key, secret, cluster, limiter=limiter)
+
+    def _create_peer(
+        self, key: bytes, address: gossip.Address, address_from: AddressFrom
+    ) -> gossip.Peer:
+        config, system = self.config, self.system
+        timings = {"lan": gossip.Timing.lan, "wan": gossip.Timing.wan, "local": gossip.Timing.local}
+        try:
+            peer = gossip.Peer(
+                name=str(config.name),
+                spare_names=isinstance(config.name, HostName),
+                address=address,
+                address_from=address_from,
+                second_address=system.second_address(config, self._socket, address),
+                one_family=len(config.bind_addresses) == 1 and config.bind_address.host != "::",
+                secret=key,
+                former_secret=config.secret_bytes if system.tells_version_1 else None,
+                wall=system.wall,
+                uptime=lambda: round(system.uptime() * NS),
+                random=system.random(),
+                entropy=system.entropy,
+                timing=replace(
+                    timings[config.profile](),
+                    horizon=round(config.horizon * NS),
+                    horizon_events=config.horizon_events,
+                    hide_services_after=round(float(config.hide_services_after) * NS),
+                ),
+                tags=config.tags,
+                expected=config.expected,
+                recovered=self.disk.recovered if self.disk is not None else None,
+                machine=system.name,
+                shares_directory=self.is_recovering or self._group is not None,
+                key_seed=None if self._group is None else self._group.key_seed,
+                common_ports=self.well_known_ports,
+            )
+            peer.shards.settings = config.copies, config.shard_weight
+            return peer
+        except CrdtError as error:
+            raise StartError(
+                f"the state in {str(config.data_dir)!r} cannot be read",
+                why=str(error),
+                remedy="use another data_dir; the other members still have the data",
+            ) from None
+
+    async def _start_tasks(
+        self, peer: gossip.Peer, join_addresses: Sequence[gossip.Address]
+    ) -> None:
+        """Start the background tasks and the protocol, and register the configured services."""
+        self._serving, self._stop_requested, self._is_stopped = trio.Event(), trio.Event(), False
+        self._nursery = await self._exit_stack.enter_async_context(trio.open_nursery())
+        self._exit_stack.callback(self._stop_requested.set)
+        self._nursery.start_soon(self._run)
+        peer.store.guard, peer.store.refusal = self.lock.check, ValueClosed
+        peer.store.limits = limits_of(self.config, peer.store, self.disk, lambda: peer.shards.size)
+        peer.on_write, self.lock.on_changes = self.mark_changed, self.driver.wake
+        alone = None if self._group is None or self._group.joins else True
+        self.apply(
+            peer.start, clock(), join_addresses, alone=False if self.seeds.is_open else alone
+        )
+        self.apply(self.services.follow_settings, self.config.services, self.config.checks)
+        await self._serving.wait()
+
+    async def _wait_for_siblings(self, peer: gossip.Peer) -> None:
+        """Wait briefly until the other processes of the local group know this member.
+
+        An application may start two nodes and call `sync` immediately, which must count both.
+        """
+        if self._group is not None and self._group.joins:
+            with trio.move_on_after(SIBLING_JOIN_TIMEOUT_SECONDS):
+                while not peer.joined:
+                    await self.driver.wait_for_datagrams(SIBLING_JOIN_TIMEOUT_SECONDS)
+
+    async def _wait_for_lane(self, peer: gossip.Peer) -> None:
+        """Delay startup briefly, so that the first increments continue an existing counter lane.
+
+        The application cannot subscribe to events before startup returns, so they are held back.
+        """
+        self._deferred_effects = []
+        with trio.move_on_after(LANE_TIMEOUT / NS):
+            while peer.awaits_lane:
+                await self.driver.wait_for_datagrams(LANE_POLL_SECONDS)
+        self._nursery.start_soon(self._deliver_deferred_effects)
+
+    async def _deliver_deferred_effects(self) -> None:
+        # Give the application as long to subscribe as a first response would normally take.
+        await trio.sleep(LANE_POLL_SECONDS)
+        deferred, self._deferred_effects = self._deferred_effects or [], None
+        for effect in deferred:
+            self._on_effect(effect)
+
+    # Background tasks.
+
+    async def _run(self) -> None:
+        """Run the background tasks, then leave the cluster after a stop request or a failure.
+
+        This is a separate, shielded task. Neither cancellation of the caller nor Ctrl-C, which trio
+        raises in the main task, can prevent the node from announcing its leave and saving its data.
+        """
+        with trio.CancelScope(shield=True):
+            try:
+                await self.drive(self._serve)
+            finally:
+                # After a failure, this interrupts the body of the application's `async with`.
+                self._nursery.cancel_scope.cancel()
+                try:
+                    await self.drive(self.leave)
+                finally:
+                    self._is_stopped = self.started_peer().store.frozen = True
+                    self._close_readers()
+                    if self.disk is not None:
+                        await self.disk.commit()
+
+    async def drive(self, until: Callable[[], Awaitable[None]]) -> None:
+        """Run the driver's tasks until the function `until` returns."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.driver.run_receiver)
+            nursery.start_soon(self.driver.run_timer)
+            await until()
+            nursery.cancel_scope.cancel()
+
+    async def _serve(self) -> None:
+        """Run the tasks other than the driver's until a stop is requested and the node has left."""
+        try:
+            async with trio.open_nursery() as nursery:
+                self.messaging.nursery = nursery
+                self._serving.set()
+                nursery.start_soon(self.seeds.look_on, self._is_alone, self.join_resolved)
+                nursery.start_soon(self.driver.join_port_rotator.run)
+                nursery.start_soon(self.checks.run)
+                nursery.start_soon(self._purge_caches)
+                if self._group is not None:
+                    callbacks = self._is_alone, self.join_resolved, self._recover_directory
+                    listeners = self._well_known_port_listeners()
+                    nursery.start_soon(self._group.run, self.driver.peer, listeners, *callbacks)
+                if self.disk is not None:
+                    nursery.start_soon(self._run_disk, self.disk)
+                    nursery.start_soon(self.driver.report_saved_records, self.disk)
+                await self._stop_requested.wait()
+                await self.leave()
+                nursery.cancel_scope.cancel()
+        finally:
+            self.messaging.nursery = None
+
+    async def _run_disk(self, disk: Disk) -> None:
+        try:
+            await disk.run()
+        finally:
+            # Cancel the application immediately, so that an HTTP client that is waiting for the
+            # disk does not receive a partial response.
+            self._nursery.cancel_scope.cancel()
+
+    async def _purge_caches(self) -> None:
+        """Drop expired cache entries, and return the freed memory to the operating system.
+
+        Memory is returned once entries stop expiring, or after `MAX_PURGES_BEFORE_TRIM` purges.
+        """
+        purges_since_trim = 0
+        while True:
+            await trio.sleep(CACHE_PURGE_SECONDS if self.caches else IDLE_CACHE_PURGE_SECONDS)
+            dropped = False
+            for cache in list(self.caches.values()):
+                while self.lock.run_locked(cache.drop_expired):
+                    dropped = True
+                    await trio.lowlevel.checkpoint()
+            if purges_since_trim and (not dropped or purges_since_trim >= MAX_PURGES_BEFORE_TRIM):
+                self.system.trim_memory()
+                purges_since_trim = 0
+            elif purges_since_trim or dropped:
+                purges_since_trim += 1
+
+    # Shutdown.
+
+    async def leave(self) -> None:
+        """Leave the cluster and close all subscriptions."""
+        peer = self.started_peer()
+        self.apply(peer.leave, clock(), handover=round(self.config.handover * NS))
+        while peer.phase == "leaving" and not self._is_stopped:
+            await self.driver.wait_for_datagrams(POLL_SECONDS)
+        self._close_readers()
+
+    async def stop(self, error: BaseException | None = None) -> None:
+        """Leave the cluster and release all resources. Re-raises any failure of a background task.
+
+        Args:
+            error: The exception that aborted startup, if any.
+        """
+        with ungrouped():
+            if error is None:
+                await self._exit_stack.__aexit__(None, None, None)
+            else:
+                await self._exit_stack.__aexit__(type(error), error, error.__traceback__)
+
+    def _close_readers(self) -> None:
+        readers: list[Reader[Any]] = [*self.event_readers, *self._other_readers]
+        for reader in readers:
+            reader.close()
+        for cache in list(self.caches.values()):
+            cache.reset()
+        self.messaging.close()
+
+    def _release_resources(self) -> None:
+        # Release the group slot last, so that no other process takes it while the data directory is
+        # still open.
+        for resource in (self.disk, self._socket, self._group):
+            if resource is not None:
+                resource.close()
+        self.disk = self._socket = self._group = None
+        self.lock.thread = None
+        self.is_running = False
+
+    # Membership.
+
+    @property
+    def has_generated_secret(self) -> bool:
+        """Whether the settings have no secret, so that any secret in use is the local group's."""
+        return self._original_config.secret is None
+
+    def set_tags(self, tags: Mapping[str, str]) -> None:
+        """Replace this member's tags."""
+        self.active_peer().set_tags(tags, self.now())
+        self.mark_changed()
+
+    def has_joined(self) -> bool:
+        """Return whether this node has contacted another member, or has no member to contact.
+
+        A join name that has never resolved counts as missing, since it may be the whole cluster.
+        """
+        peer = self.started_peer()
+        return peer.joined and (peer.count_others()[0] > 0 or not self.seeds.unheard)
+
+    def join_resolved(self, found: Found) -> None:
+        """Send join requests to the addresses that a lookup of the join names returned."""
+        peer = self.started_peer()
+        if peer.phase == "running":
+            is_open = self.seeds.is_open
+            self.apply(peer.join, found.addresses, clock(), found.gone, is_open=is_open)
+
+    async def unresponsive(
+        self, addresses: Sequence[gossip.Address], timeout: float
+    ) -> list[gossip.Address]:
+        """Return the `addresses` from which no member responds within `timeout` seconds.
+
+        The join request is retried every `JOIN_RETRY_SECONDS` in the meantime.
+        """
+        peer = self.active_peer()
+        retry_at = trio.current_time()
+        deadline = retry_at + timeout
+        while (pending := peer.silent(addresses)) and (now := trio.current_time()) < deadline:
+            if now >= retry_at:
+                self.apply(peer.call_again, pending, clock())
+                retry_at = now + JOIN_RETRY_SECONDS
+            await self.driver.wait_for_datagrams(min(retry_at, deadline) - now)
+        return pending
+
+    async def warn_if_unresponsive(self, addresses: Sequence[gossip.Address]) -> None:
+        """Log a warning for each of the join `addresses` from which no member responds."""
+        for address in await self.unresponsive(addresses, JOIN_WARNING_SECONDS):
+            log.warning(
+                "no member answers at %s; check that the address is correct",
+                address,
+                extra=log_event("join.unanswered", "address"),
+            )
+
+    def _is_alone(self) -> bool:
+        return not self.started_peer().running()
+
+    def _on_force_leave(self, name: object) -> None:
+        """Stop expecting the member `name`, which was forced to leave at another member."""
+        peer = self.active_peer()
+        if isinstance(name, str) and all(member.name != name for member in peer.members()):
+            peer.force_leave(name, clock(), told=True)
+
+    def _on_sibling_killed(self, replica: str) -> None:
+        self.apply(self.started_peer().ended, replica, clock())
+
+    def _well_known_port_listeners(self) -> list[CommonPort]:
+        """Return listeners that take over this host's well-known ports when no sibling has them."""
+        ports = self.well_known_ports
+        if ports is None:
+            return []
+        on_datagram, on_bound = self.driver.receive_call, self._on_well_known_port_bound
+        node = self.config.bind_address, self.started_peer(), ports
+        return [
+            CommonPort(*node, ports.usual, partial(on_datagram, elsewhere=True), on_bound),
+            CommonPort(*node, ports.own, on_datagram, on_bound),
+        ]
+
+    def _on_well_known_port_bound(self, port: int) -> None:
+        """Stop joining `port` on this host, because this node now listens there itself."""
+        local = [address for address in self.seeds.resolved if self.system.is_local(address.host)]
+        if self.well_known_ports is not None and port == self.well_known_ports.own:
+            for address in local:
+                self.apply(self.started_peer().hold, address.host)
+        self.join_resolved(Found([], [address for address in local if address.port == port]))
+
+    # Data.
+
+    def wake_peer(self) -> None:
+        """Pass pending writes to the disk and to the other members immediately."""
+        self.apply(self.active_peer().wake, clock())
+
+    async def flush_writes(self) -> None:
+        """Pass all earlier writes to the disk and to the other members.
+
+        Concurrent callers share one flush. If its task is cancelled, a waiting caller takes over.
+        """
+        while (flush := self._current_flush) is not None:
+            await flush.wait()
+            if flush is self._last_successful_flush:
+                return
+        self._current_flush = flush = trio.Event()
+        try:
+            # Let other runnable tasks write first, so that this flush covers their writes too.
+            await trio.lowlevel.checkpoint()
+            now = await self.driver.drain_backlog()
+            self.apply(self.active_peer().wake, now)
+            self._last_successful_flush = flush
+        finally:
+            self._current_flush = None
+            flush.set()
+
+    def drop_slice(self, name: str) -> bool:
+        """Remove one slice of the value `name` if the value is large. Returns whether it was."""
+        return bool(self.lock.change(Runtime._drop_slice, self, (name,)))
+
+    def _drop_slice(self, name: str) -> bool:
+        return self.active_peer().store.drop_some(name)
+
+    async def _confirm_erasure(self, request: Any) -> bool:
+        """Handle an `ERASED` query: return whether the data is gone from memory and from disk."""
+        *seen, name, key, prefix = request
+        store = self.active_peer().store
+        purge = partial(self.apply, remove_counter_tombstones, store, name, key, prefix=prefix)
+        gone = await is_gone(store, self.disk, self.wake_peer, seen, purge)
+        if self.on_erase is not None:
+            names = self.started_peer().names() if prefix else ()
+            await self.on_erase(name, key, prefix=prefix, names=names)
+        return gone
+
+    # Backups.
+
+    def backup_contents(self) -> AsyncGenerator[bytes, None]:
+        """Return a generator of the blocks of a backup file."""
+        peer = self.active_peer()
+        peer.store.on_change = self.watchers.notice
+        return backup.contents(peer, self.watchers.unfiltered, b"".join(self._backup_keys()[-1:]))
+
+    def _backup_keys(self) -> tuple[bytes, ...]:
+        """Return the keys that authenticate backups.
+
+        A cluster without a secret has none, because anyone could derive its key.
+        """
+        return self.active_peer().keys.ring.secrets if self.config.secret_bytes else ()
+
+    async def restore(
+        self, file: BinaryIO, undelete: bool, take_rights: bool, *, is_trusted: bool
+    ) -> Restored:
+        """Merge the backup in `file`, as described in `Node.restore`.
+
+        Unless `is_trusted` is set, values that would be unpickled are skipped, except when the
+        backup was made by a member that had this cluster's secret.
+        """
+        restored = await backup.join(
+            self.active_peer(),
+            file,
+            clock,
+            self._on_restore_progress,
+            undelete=undelete,
+            keys=None if is_trusted else self._backup_keys(),
+            is_gone=take_rights,
+        )
+        if take_rights:
+            self.apply(self.active_peer().take_rights, clock())
+        self.wake_peer()
+        if self.disk is not None:
+            await self.disk.flush()
+        return restored
+
+    def _on_restore_progress(self) -> None:
+        """Replicate and save the data merged so far, or raise `NodeClosed` if the node has left."""
+        self.active_peer()
+        self.driver.wake()
+
+    # Subscriptions.
+
+    def bind_reader(self, reader: AnyReader) -> AnyReader:
+        """Put `reader` under the node's lock, and return it."""
+        reader.lock, reader.news.schedule = self.lock, self.lock.call_soon
+        return reader
+
+    def subscribe(self, reader: AnyReader, readers: WeakSet[Any] | None = None) -> AnyReader:
+        """Bind `reader`, arrange for it to be closed when the node leaves, and return it.
+
+        Args:
+            reader: The new subscription.
+            readers: The set of subscriptions that receive the same events, if there is one.
+        """
+        (self._other_readers if readers is None else readers).add(reader)
+        return self.bind_reader(reader)
+
+    def _on_effect(self, effect: Any) -> None:
+        """Log an effect of the peer, or deliver it to the matching subscriptions."""
+        if self._deferred_effects is not None:
+            self._deferred_effects.append(effect)
+        elif isinstance(effect, Trouble):
+            # When a local group shuts down, some process has to be the last. That is no problem.
+            is_last = effect.kind == "last holder" and self._group is not None and self._is_alone()
+            text, extra = sentence(effect, hint(effect, self.config.cluster, self.well_known_ports))
+            log.log(logging.INFO if is_last else logging.WARNING, "%s", text, extra=extra)
+        elif isinstance(effect, gossip.QuorumChanged):
+            self._notify_readers(QuorumReader)
+        elif isinstance(effect, gossip.MemberEvent):
+            if isinstance(effect, gossip.NameConflict):
+                text, extra = conflict(effect)
+                log.warning("%s", text, extra=extra)
+            if self._group is not None:
+                self._group.look()
+            for reader in self.event_readers:
+                reader.notice(effect)
+            self._notify_readers(OwnerReader)
+        else:
+            self.messaging.on_effect(effect, self.started_peer())
+
+    def _notify_readers(self, kind: type[QuorumReader | OwnerReader]) -> None:
+        for reader in self._other_readers:
+            if isinstance(reader, kind):
+                reader.notice()
