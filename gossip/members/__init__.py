@@ -1,1 +1,1 @@
-"""Membership: the table of members, suspicions, gossip about members, and reconnecting."""
+"""SWIM membership: the member table, suspicion, dissemination, anti-entropy and reconnection."""

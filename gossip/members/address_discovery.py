@@ -1,20 +1,21 @@
-"""Roaming: a member learns from others the address at which they reach it.
+"""Address discovery: a member learns its externally visible address from its peers.
 
-The address in a member's record can be wrong from the start: a process that listens at all
-addresses of its machine has to guess one, and in a container it does not know the address outside.
-And it can become wrong: a NAT drops its mapping, or a machine changes networks. Such a member still
-reaches others, but datagrams to the address in its record get lost. So others tell it the address
-that its datagrams come from (`Seen`), and it announces that one itself, since only it can sign its
-record:
+An advertised address can be wrong from the start. A process that binds to all interfaces has to
+guess its address, and a process in a container does not know the address outside. An address can
+also become wrong, for example when a NAT mapping expires or the host moves to a different network.
+The affected member can still send, but datagrams to its advertised address are lost.
 
-* at once, while its address is only a guess, and nobody has reached it there;
-* later when it has to refute accusations, and enough members see it at the same address;
-* never, when the address was configured.
+Peers therefore report the source address that they observe, in a `Seen` message. Only the member
+itself can sign its claim, so the member decides when to advertise the observed address:
 
-A record can have a second address, of the other family. We use it when our socket cannot send to
-the first one, and when a datagram arrived from there last: probes that are not answered in time are
-repeated to both. A member without a second address may also use another family towards us than in
-its record; we then answer where its datagrams come from.
+* immediately, if the current address is a recent guess;
+* later, if the member has had to refute accusations and enough peers report the same address;
+* never, if the address was configured.
+
+A dual-stack member advertises a second address in the other IP family. The second address is used
+when the local socket cannot send to the primary address, or when the member's last datagram came
+from the second address. Probe retries go to both. A member with a single advertised address may
+also send from the other family, in which case replies go to the source address.
 """
 
 from __future__ import annotations
@@ -32,37 +33,39 @@ from coterie.gossip.wire.messages import encode_claims, encode_seen
 from .membership import MAX_MEMBERS
 from .reconnect import Reconnect
 
-OBSERVERS = 2
-"""The members that must see us at an address before we move to it, or all others if there are
-fewer. One alone could send us anywhere."""
+MIN_OBSERVERS = 2
+"""Number of peers that must report the same address before it is adopted, or all peers in a smaller
+cluster. A single peer could otherwise redirect this member's traffic anywhere.
+"""
 
-UNREACHED_FOR = 30 * SECOND
-"""The time after a refutation in which a member assumes that others may not reach it."""
+UNREACHABLE_WINDOW_NS = 30 * SECOND
+"""How long after a refutation this member assumes that its address may be unreachable."""
 
-GUESSED_FOR = SECOND
-"""The time after the first datagram of another member in which a guessed address is given up for
-any other. The first answers arrive within it, and later ones may come from a network that only some
-members reach."""
+GUESS_WINDOW_NS = SECOND
+"""How long after first contact a single report can correct a guessed address. The first responses
+arrive within this window. Later reports may come from a network that only some members can reach.
+"""
 
 
-TOLD_AGAIN = 3
-"""The number of times that we repeat a corrected address to the member that corrected it: until it
-has heard of it, we do not hear from each other."""
+ADDRESS_RETRANSMITS = 3
+"""How many times a corrected address is resent to the peer that reported it. The two members cannot
+communicate until the peer has the new address.
+"""
 
 
 class AddressFrom(Enum):
-    """The origin of the address that a member announces, which says when it may change."""
+    """The source of a member's advertised address, which determines when the address may change."""
 
     CONFIGURATION = "configuration"
-    """An operator gave it: it never changes."""
+    """Set by an operator. The address never changes."""
     SOCKET = "socket"
-    """The socket is bound to it: it changes when others cannot reach it."""
+    """The socket's bind address. The address changes only if peers cannot reach it."""
     GUESS = "guess"
-    """The socket is bound to all addresses: the first member that answers may correct it."""
+    """A guess, because the socket is bound to all interfaces. The first peer may correct it."""
 
 
 class Roaming:
-    """Tells others the address that we see them at, and learns our own from them."""
+    """Reports observed addresses to peers, corrects the local address and routes by IP family."""
 
     def __init__(
         self,
@@ -72,57 +75,60 @@ class Roaming:
         *,
         one_family: bool,
     ) -> None:
-        """With `one_family`, our socket sends to addresses of the family of our own alone."""
+        """Set `one_family` if the socket can only send to the IP family of the local address."""
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Roaming)
         self._outbox = shared.outbox
         self._reconnect = reconnect
-        self._from = address_from
+        self._address_from = address_from
         self._one_family = one_family
         self._guessed_until: int | None = None
-        self._told: tuple[str, Address] | None = None
-        self._seen: tuple[Address, dict[str, None]] | None = None
+        self._reported: tuple[str, Address] | None = None
+        self._candidate: tuple[Address, dict[str, None]] | None = None
         self.paths: dict[Address, Address] = {}
-        """Where to send what is for an announced address of another family, by that address."""
+        """Maps an advertised address to the address in the other IP family to use instead."""
 
-    def tell(self, back: Recipient, known: Claim) -> None:
-        """Tell a member what is believed of it, and the address that we see it at if its record has
-        another one.
-        """
+    def tell(self, reply_to: Recipient, known: Claim) -> None:
+        """Send a member the `known` claim about itself, and its source address if different."""
         frames = [encode_claims([encode_claim(known)])]
-        if back.address != known.address:
-            frames.append(encode_seen(back.address))
-        self._outbox.send(back, *frames)
+        if reply_to.address != known.address:
+            frames.append(encode_seen(reply_to.address))
+        self._outbox.send(reply_to, *frames)
 
     def seen(self, address: Address, sender: str, _now: int) -> None:
-        """A member sees us at this address. It counts with the rest of its datagram, in `heard`, or
-        with the next one if we do not know that member yet.
+        """Record that `sender` observes this member at `address`.
+
+        `heard` acts on the report after the rest of the datagram has been processed. If the sender
+        is still unknown, the report waits for the sender's next datagram.
         """
-        self._told = (sender, address)
+        self._reported = (sender, address)
 
     def heard(self, sender: str, source: Address, now: int, *, aside: bool) -> None:
-        """A datagram of this member was handled. It came `aside` if it answers a call from another
-        port than ours: then it tells nothing about our address.
+        """Update the local address and the path to `sender` after a datagram has been processed.
+
+        `aside` means that the datagram arrived on a temporary join port, so any address that the
+        sender observed is not the gossip address.
         """
         if aside:
-            self._told = None
+            self._reported = None
         known = self._membership.get(sender)
         if known is None:
             return
-        told = None
-        if self._told is not None and self._told[0] == sender:
-            told, self._told = self._told[1], None
+        reported = None
+        if self._reported is not None and self._reported[0] == sender:
+            reported, self._reported = self._reported[1], None
         if aside:
-            if self._is_guess(now):  # a call from our own port shows our address
+            if self._is_guess(now):
+                # A join request from the gossip port lets the sender observe the real address.
                 self._reconnect.call(known)
             return
-        if told is not None and told != self._membership.me.address:
-            self._consider(told, known, source, now)
+        if reported is not None and reported != self._membership.me.address:
+            self._maybe_adopt_address(reported, known, source, now)
         if self._guessed_until is None:
-            self._guessed_until = now + GUESSED_FOR
-            if self._from is AddressFrom.GUESS:
-                self._call_later(Recipient(source, sender), 1, now)
+            self._guessed_until = now + GUESS_WINDOW_NS
+            if self._address_from is AddressFrom.GUESS:
+                self._schedule_join_requests(Recipient(source, sender), 1, now)
         if known.address != source:
             if source == second_address(known.more):
                 self.paths[known.address] = source
@@ -132,81 +138,87 @@ class Roaming:
             self.paths.pop(source, None)
 
     def directed(self, effects: list[Effect]) -> list[Effect]:
-        """The effects, with each datagram sent to the address at which its member is reached."""
+        """Return `effects` with each datagram redirected to its recipient's working address."""
         return [
-            effect._replace(destination=self._way(effect.destination))
+            effect._replace(destination=self._resolve(effect.destination))
             if isinstance(effect, Transmit) and type(effect) is not Straight
             else effect
             for effect in effects
         ]
 
-    def _way(self, to: Address) -> Address:
-        """Where a datagram goes that is for this address of a member."""
-        way = self.paths.get(to)
-        if way is not None or not self._one_family:
-            return way or to
-        mine = self._membership.me.address
-        ways = self._membership.second_addresses
-        return to if _is_ipv6(to) == _is_ipv6(mine) else ways.get(to, to)
+    def _resolve(self, to: Address) -> Address:
+        """Return the actual destination for a datagram sent to the advertised address `to`."""
+        path = self.paths.get(to)
+        if path is not None or not self._one_family:
+            return path or to
+        own_address = self._membership.me.address
+        second_addresses = self._membership.second_addresses
+        return to if _is_ipv6(to) == _is_ipv6(own_address) else second_addresses.get(to, to)
 
     def repeat(self, to: Claim) -> None:
-        """Send the last datagram, which is for this member, to its other address too, if it has
-        two.
-        """
+        """Send a copy of the last queued datagram to the other address of `to`, if it has two."""
         second = self._membership.second_addresses.get(to.address)
         if second is not None and not self._one_family:
             last = self._outbox.effects[-1]
-            assert isinstance(last, Transmit), "the datagram was the last effect"
+            assert isinstance(last, Transmit), "the last effect must be a datagram"
             other = to.address if self.paths.get(to.address) == second else second
             self._outbox.effects.append(Straight(last.datagram, other))
 
     def _is_guess(self, now: int) -> bool:
-        """Whether any member may correct our address. One of loopback stays a guess: no other
-        machine reaches it.
+        """Return whether a single report may still correct the local address.
+
+        A loopback address remains a guess indefinitely, because no remote host can reach it.
         """
-        if self._from is not AddressFrom.GUESS:
+        if self._address_from is not AddressFrom.GUESS:
             return False
         fresh = self._guessed_until is None or now < self._guessed_until
         return fresh or _is_loopback(self._membership.me.address)
 
-    def _consider(self, address: Address, observer: Claim, source: Address, now: int) -> None:
-        """Move to the address that a member sees us at, if it counts."""
+    def _maybe_adopt_address(
+        self, address: Address, observer: Claim, source: Address, now: int
+    ) -> None:
+        """Advertise the `address` reported by `observer`, if the evidence is sufficient."""
         membership = self._membership
-        mine = membership.me.address
-        if self._from is AddressFrom.CONFIGURATION:
+        own_address = membership.me.address
+        if self._address_from is AddressFrom.CONFIGURATION:
             return
-        if self._is_guess(now) and _is_better(address, mine, observer.address):
+        if self._is_guess(now) and _is_better(address, own_address, observer.address):
             self._guessed_until = now
             membership.move(address)
-            back = Recipient(source, observer.name)
-            self._reconnect.call(back)  # it would look for us at the former address
-            self._call_later(back, TOLD_AGAIN, now)
+            reply_to = Recipient(source, observer.name)
+            # Contact the observer directly, because it is still sending to the previous address.
+            self._reconnect.call(reply_to)
+            self._schedule_join_requests(reply_to, ADDRESS_RETRANSMITS, now)
             return
-        if membership.refuted_at is None or now - membership.refuted_at > UNREACHED_FOR:
-            return  # others reach us
-        if _is_ipv6(address) != _is_ipv6(mine):
-            return  # it finds a path, and others may not have that family
-        if self._seen is None or self._seen[0] != address:
-            self._seen = (address, {})
-        observers = self._seen[1]
+        if membership.refuted_at is None or now - membership.refuted_at > UNREACHABLE_WINDOW_NS:
+            # Without a recent accusation, the current address evidently works.
+            return
+        if _is_ipv6(address) != _is_ipv6(own_address):
+            # The observer will find its own path, and the remaining peers may not support this
+            # family.
+            return
+        if self._candidate is None or self._candidate[0] != address:
+            self._candidate = (address, {})
+        observers = self._candidate[1]
         observers[observer.name] = None
-        if len(observers) >= min(OBSERVERS, max(1, len(membership.others()))):
-            self._seen = None
+        if len(observers) >= min(MIN_OBSERVERS, max(1, len(membership.others()))):
+            self._candidate = None
             membership.move(address)
 
-    def _call_later(self, to: Destination, times: int, now: int) -> None:
-        """Call a member again, so many times, since a call or its answer may get lost."""
+    def _schedule_join_requests(self, to: Destination, count: int, now: int) -> None:
+        """Send `count` more join requests to `to`, in case a request or its response is lost."""
 
-        def call(now: int) -> None:
+        def send_join(now: int) -> None:
             self._reconnect.call(to)
-            if times > 1:
-                self._call_later(to, times - 1, now)
+            if count > 1:
+                self._schedule_join_requests(to, count - 1, now)
 
-        self._timers.set("guess", now + GUESSED_FOR // 2, call)
+        self._timers.set("guess", now + GUESS_WINDOW_NS // 2, send_join)
 
     def _find_path(self, known: Claim, source: Address, now: int) -> None:
-        """Send to a member where its datagrams come from, once it has answered a call there: the
-        source of a datagram alone can be forged.
+        """Route datagrams for `known` to `source`, after verifying the address with a join request.
+
+        The source address of a datagram can be spoofed, so it is not trusted without a response.
         """
         if self.paths.get(known.address) == source:
             return
@@ -219,14 +231,17 @@ class Roaming:
             self._reconnect.call(Recipient(source, known.name))
 
 
-def _is_better(seen: Address, guessed: Address, observer: Address) -> bool:
-    """Whether an address at which an observer sees us is likely to lead all others to us."""
-    if seen.port != guessed.port:
-        return False  # a proxy between us gives each caller a port, which leads others nowhere
-    if _is_loopback(seen) and not _is_loopback(guessed):
-        return False  # the observer is on this machine
-    # An observer that has the family of the guess as well shows no error by using the other one.
-    return _is_ipv6(seen) == _is_ipv6(guessed) or _is_ipv6(observer) != _is_ipv6(guessed)
+def _is_better(observed: Address, guessed: Address, observer: Address) -> bool:
+    """Return whether `observed` is more likely than `guessed` to work for the whole cluster."""
+    if observed.port != guessed.port:
+        # A proxy assigns a port per connection, and such a port is useless to third parties.
+        return False
+    if _is_loopback(observed) and not _is_loopback(guessed):
+        # The observer runs on the same host.
+        return False
+    # A report in the other IP family does not disprove the guess if the observer itself advertises
+    # the guessed family.
+    return _is_ipv6(observed) == _is_ipv6(guessed) or _is_ipv6(observer) != _is_ipv6(guessed)
 
 
 def _is_ipv6(address: Address) -> bool:

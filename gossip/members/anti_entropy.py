@@ -1,10 +1,10 @@
-"""Anti-entropy: finds and repairs differences between the tables of two members.
+"""Table sync: anti-entropy for the member table.
 
-A hash of the table rides on every probe and its answer, so members that agree send nothing more.
-Where the hashes differ, and no gossip in flight would explain it, a member sends the hashes of the
-parts of its table (`Buckets`), and the answer is the claims in the parts that differ. So a missed
-rumor costs only the difference to repair, and two halves of a cluster that meet again exchange all
-that they know.
+Every probe and ack carries a digest of the sender's table, so members that agree exchange nothing
+further. If the digests differ and gossip in flight does not explain the difference, a member sends
+its per-bucket hashes (`Buckets`). The peer responds with the claims in the buckets that differ. The
+cost of a repair is thus proportional to the difference: a missed rumor is cheap, while the two
+sides of a healed partition exchange their full tables.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from coterie.gossip.member import ALIVE, Claim, Recipient
 from coterie.gossip.peer_context import Shared
 from coterie.gossip.wire.messages import CLAIMS_MAX, Buckets, encode_seen
 
-TABLE_DATAGRAMS = 32
-"""The most datagrams of claims in one answer. The rest arrives as gossip, or with the next
-comparison."""
+MAX_TABLE_DATAGRAMS = 32
+"""Maximum number of datagrams in a response. Remaining claims arrive by gossip or in the next
+sync.
+"""
 
 
 class AntiEntropy:
-    """Compares our table with those of others, by hashes, and exchanges the claims that differ."""
+    """Compares table hashes with peers and exchanges the claims that differ."""
 
     def __init__(self, shared: Shared) -> None:
         self._membership = shared.membership
@@ -28,71 +29,89 @@ class AntiEntropy:
         self._random = shared.random.stream("anti entropy")
         self._outbox = shared.outbox
         self._heard: dict[str, tuple[bytes, bytes]] = {}
-        self._latest = (b"", b"")  # the last pair of hashes: one object for all members that agree
-        self._waited = False
+        # Peers that agree share this tuple, which saves memory in a large cluster.
+        self._last_hashes = (b"", b"")
+        self._deferred = False
 
-    def on_digest(self, back: Recipient, data: bytes, table: bytes, now: int) -> None:
-        """Note the hashes of a member's data and table, and ask for what we lack if its table
-        differs from ours.
+    def on_digest(self, reply_to: Recipient, data: bytes, table: bytes, now: int) -> None:
+        """Record a peer's `data` and `table` hashes, and start a table sync if the tables
+        differ.
         """
-        if (data, table) != self._latest:
-            self._latest = (data, table)
-        self._heard[back.name] = self._latest
+        if (data, table) != self._last_hashes:
+            self._last_hashes = (data, table)
+        self._heard[reply_to.name] = self._last_hashes
         if table == self._membership.digest or "compare" in self._timers:
             return
-        # The tables may differ only because of gossip in flight, so wait once. Not longer, since a
-        # large cluster always has some; and not while a suspect may fail for lack of an answer.
+        # Gossip in flight may explain the difference, so defer the sync. Defer only once, because a
+        # large cluster always has gossip in flight. Never defer during a suspicion, because the
+        # missing claim may be the refutation.
         membership = self._membership
-        patient = not self._waited and not membership.suspicions
-        self._waited = patient and len(membership.rumors) > 0
-        pause = self._timing.probe_interval // 2
-        self._timers.set("compare", now + (4 * pause if self._waited else pause), lambda _: None)
-        if self._waited:
+        may_defer = not self._deferred and not membership.suspicions
+        self._deferred = may_defer and len(membership.rumors) > 0
+        half_interval = self._timing.probe_interval // 2
+        self._timers.set(
+            "compare",
+            now + (4 * half_interval if self._deferred else half_interval),
+            lambda _: None,
+        )
+        if self._deferred:
             return
-        self._outbox.send_message(back, Buckets(self._membership.bucket_hashes()))
+        self._outbox.send_message(reply_to, Buckets(self._membership.bucket_hashes()))
 
-    def send_difference(self, buckets: Buckets, back: Recipient, *, whole: bool) -> None:
-        """Send a member our claims in the parts where its table differs from ours: `whole`, or as
-        much as fits into one datagram.
-        """
-        mine = self._membership.bucket_hashes()
-        pairs = enumerate(zip(mine, buckets.hashes, strict=False))
-        differ = [place for place, (here, there) in pairs if here != there]
-        self._send(back, self._membership.claims(differ), limit=TABLE_DATAGRAMS if whole else 1)
+    def send_difference(self, buckets: Buckets, reply_to: Recipient, *, whole: bool) -> None:
+        """Send the claims from every bucket whose local hash differs from the hash in `buckets`.
 
-    def send_table(self, back: Recipient, call: int, *, whole: bool) -> None:
-        """Answer a call with our table: the `whole`, or as much as fits into one datagram if the
-        caller announces another address. Then it also learns the address that we see it at.
+        Unless `whole` is set, the response is limited to a single datagram.
         """
-        if not whole:  # first, so that it knows its address when it meets the members
-            self._outbox.send(back, encode_seen(back.address))
-        self._send(back, self._membership.claims(), call, TABLE_DATAGRAMS if whole else 1)
+        own_hashes = self._membership.bucket_hashes()
+        pairs = enumerate(zip(own_hashes, buckets.hashes, strict=False))
+        differing = [index for index, (local, remote) in pairs if local != remote]
+        self._send(
+            reply_to, self._membership.claims(differing), limit=MAX_TABLE_DATAGRAMS if whole else 1
+        )
+
+    def send_table(self, reply_to: Recipient, request_id: int, *, whole: bool) -> None:
+        """Respond to a join request with the member table.
+
+        `whole` is False if the request did not come from the sender's advertised address. The
+        response then consists of the observed address and a single datagram of claims.
+        """
+        if not whole:
+            # Send the address first, so that the joiner corrects it before contacting any member.
+            self._outbox.send(reply_to, encode_seen(reply_to.address))
+        self._send(
+            reply_to, self._membership.claims(), request_id, MAX_TABLE_DATAGRAMS if whole else 1
+        )
 
     def _send(
         self,
         to: Recipient,
         claims: list[Claim],
-        call: int = 0,
-        limit: int = TABLE_DATAGRAMS,
+        request_id: int = 0,
+        limit: int = MAX_TABLE_DATAGRAMS,
     ) -> None:
-        """Send our own claim, then others in random order, so that what has no room now is sent
-        another time.
+        """Send the local claim first, if `claims` includes it, and the rest in random order.
+
+        The random order ensures that claims which do not fit are eventually sent by a later sync.
         """
-        # No larger sample than there is room for: any member may ask, and the table may be long.
-        chosen = self._random.sample(claims, min(len(claims), limit * CLAIMS_MAX))
+        # Sample no more claims than can be sent, because any peer can trigger this on a large
+        # table.
+        sample = self._random.sample(claims, min(len(claims), limit * CLAIMS_MAX))
         me = self._membership.me
-        first = [claim for claim in claims if claim.name == me.name]
-        others = [claim for claim in chosen if claim.name != me.name]
-        self._outbox.send_table(to, first + others, limit, call)
+        own_claim = [claim for claim in claims if claim.name == me.name]
+        others = [claim for claim in sample if claim.name != me.name]
+        self._outbox.send_table(to, own_claim + others, limit, request_id)
 
     def agreed(self, data: bytes) -> bool:
-        """Whether every other member is alive and last sent this hash of data and our hash of the
-        table.
+        """Return whether every peer is alive and last reported `data` and the local table
+        digest.
         """
-        mine = (data, self._membership.digest)
+        own_hashes = (data, self._membership.digest)
         others = self._membership.others()
-        return all(other.state is ALIVE and self._heard.get(other.name) == mine for other in others)
+        return all(
+            other.state is ALIVE and self._heard.get(other.name) == own_hashes for other in others
+        )
 
     def forget(self, name: str) -> None:
-        """A member is gone or restarted: drop the hashes that it sent."""
+        """Discard the hashes of a member that has failed, left or restarted."""
         self._heard.pop(name, None)

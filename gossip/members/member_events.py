@@ -1,4 +1,4 @@
-"""Which event users get when the table has a new claim about a member."""
+"""Maps changes in the member table to the events that applications receive."""
 
 from __future__ import annotations
 
@@ -14,28 +14,32 @@ from coterie.gossip.effects import (
 from coterie.gossip.member import Claim, State
 
 
-def event_of(known: Claim | None, claim: Claim) -> type[MemberEvent] | None:
-    """The kind of event when `claim` replaces `known`; None when users see no difference."""
-    was = known.state if known is not None and known.epoch == claim.epoch else None
-    if claim.state.running and was in (None, State.LEFT):
-        return MemberJoined  # also when the first claim about a new member already suspects it
+def event_type_for(known: Claim | None, claim: Claim) -> type[MemberEvent] | None:
+    """Return the type of event to emit when `claim` replaces `known`, or None for no event."""
+    previous_state = known.state if known is not None and known.epoch == claim.epoch else None
+    if claim.state.running and previous_state in (None, State.LEFT):
+        # A new member joins even if the first claim about it is a suspicion.
+        return MemberJoined
     if known is None:
-        return None  # it failed or left before we knew it
+        # The member failed or left before it was first seen.
+        return None
     if claim.state is State.ALIVE:
-        if was is not State.ALIVE:
+        if previous_state is not State.ALIVE:
             return MemberRecovered
-        changed = known.address != claim.address or _retagged(known, claim)
+        changed = known.address != claim.address or _has_new_inline_tags(known, claim)
         return MemberUpdated if changed else None
-    if was is claim.state:
-        return None  # another incarnation of it
+    if previous_state is claim.state:
+        # Only the incarnation changed.
+        return None
     if claim.state is State.SUSPECT:
-        return MemberSuspected  # also when it had failed
+        # This includes a failed member that refuted and is suspected again.
+        return MemberSuspected
     if known.state is State.LEFT:
         return None
     return MemberFailed if claim.state is State.FAILED else MemberLeft
 
 
-def _retagged(known: Claim, claim: Claim) -> bool:
-    """Whether a claim carries other tags. Tags that it names by hash are news when they arrive."""
+def _has_new_inline_tags(known: Claim, claim: Claim) -> bool:
+    """Return whether `claim` changes the inline tags. Large tags emit an event once fetched."""
     before, after = (known.tags, known.tags_hash), (claim.tags, claim.tags_hash)
     return before != after and not claim.tags_hash

@@ -1,16 +1,19 @@
-"""Membership: the table of members, and the rules by which claims change it.
+"""The member table, and the rules by which claims update it.
 
-Every claim goes through `apply`, whichever member made it, so precedence is decided in one place. A
-claim that changes the table is passed on as news.
+A claim is a signed statement about the state of a member (see `gossip/member.py`). Every received
+claim goes through `Membership.apply`, so precedence is decided in a single place. A claim that
+changes the table is queued for gossip.
 
-A member is suspected before it fails, and has time to refute: a claim that we are suspect or failed
-makes us raise our incarnation and say that we are alive, which outranks the accusation. The time
-depends on the number of accusers (`suspicion.py`). No member is believed alone when it says that
-another has failed.
+A member is suspected before it is declared failed, which gives it time to refute. A member that
+receives an accusation against itself increments its incarnation and gossips an alive claim, which
+overrides the accusation. The suspicion timeout depends on the number of accusers (see
+`suspicion.py`). Unlike in SWIM, a single failure claim only starts a suspicion. The failure is
+accepted once `Timing.verdicts` members have accused the suspect.
 
-Claims in a `Table` are hearsay: the sender believed them at some time. There, a "failed" about a
-member that is alive here only makes it suspect. So when a partition heals, no member fails on the
-old verdicts of the other half; the suspects refute.
+Claims that arrive by table sync (in a `Table` message) are second-hand, and may be arbitrarily old.
+A second-hand failure claim about a live member only marks the member as suspect. When a partition
+heals, the suspects refute, so no member is declared failed because of stale state from the far
+side.
 
 References: SWIM, sections 4.1 and 4.2; "Lifeguard" (2018), section IV.
 """
@@ -43,7 +46,7 @@ from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.fields import U64
 from coterie.gossip.wire.messages import HASH_BYTES
 
-from .member_events import event_of
+from .member_events import event_type_for
 from .name_conflicts import NameConflicts
 from .rumors import Rumors
 from .suspicion import Suspicions
@@ -52,29 +55,35 @@ from .tag_cache import TagCache
 from .tombstones import Tombstones
 
 MAX_MEMBERS = 8192
-"""The most members in the table, failed and departed ones included. The one that has been gone for
-longest makes room; if all are running, a further member is refused and counted."""
-
-EPOCH_MAX = 2**62
-"""The greatest epoch of another key with our name that we go above: a time in the year 2116. Up to
-there we take it for an earlier process here, whatever our clock says: a machine without a clock of
-its own starts in 1970. Further ahead it is an attack, meant to use up the numbers, and is ignored.
+"""Maximum size of the table, including failed and departed members. A full table evicts the member
+that failed or left earliest. If all members are live, new members are rejected and counted.
 """
 
-RENAMED_WITHIN = 1000
-"""The most by which the epochs of one boot differ under two names. Each new name takes the next
-epoch, and two boots with one key are further apart: an epoch is a time in nanoseconds."""
+EPOCH_MAX = 2**62
+"""Highest epoch that this member will override when a different key claims its name.
+
+The value is a timestamp in the year 2116. Any lower epoch is attributed to a previous process at
+this address, regardless of the local clock, because a host without a real-time clock boots in 1970.
+A higher epoch is an attempt to exhaust the epoch range, and is ignored.
+"""
+
+MAX_RENAME_EPOCH_GAP = 1000
+"""Maximum difference between the epochs of a process before and after a rename. A rename increments
+the epoch by 1. Epochs are nanosecond timestamps, so two separate processes with the same key are
+always further apart.
+"""
 
 _GIVEN_UP = (State.SUSPECT, State.FAILED)
-"""The states in which another member can make a member leave."""
+"""States in which a member can be forced to leave."""
 
-_PASSED_ON = (State.SUSPECT, State.LEFT)
-"""The states that are passed on even as hearsay: a suspect must learn of it to refute, and perhaps
-no other member repeats that one left."""
+_ALWAYS_GOSSIPED_STATES = (State.SUSPECT, State.LEFT)
+"""States that are gossiped even when learned second-hand. A suspect must receive the accusation in
+order to refute, and a leave may no longer be gossiped by any member.
+"""
 
 
 class Membership:
-    """The table of members, as one of them sees it."""
+    """This member's view of the cluster: the newest claim about each known member."""
 
     def __init__(
         self,
@@ -82,80 +91,86 @@ class Membership:
         identity: Identity,
         timing: Timing,
         timers: Timers,
-        listener: Listener,
+        hooks: Listener,
         work: Work,
         vivaldi: Vivaldi,
         *,
         patience: int = 0,
     ) -> None:
-        """`patience` is how long a conflict about our name lasts before users are told."""
-        self._listener = listener
+        """Create a table that contains only the local member, `me`.
+
+        A conflict over the local name is reported to the application after `patience` nanoseconds.
+        """
+        self._listener = hooks
         self._work = work
         self.vivaldi = vivaldi
-        """Estimates the round trips to members for which none was measured."""
+        """Estimates the round-trip time to members that have not been measured directly."""
         self.tags = TagCache()
-        """The tags of members, and those that have to be fetched."""
-        riding, tags_hash = self.tags.carried(me.name, me.tags)
-        self.me = identity.signed(me._replace(tags=riding, tags_hash=tags_hash))
+        inline_tags, tags_hash = self.tags.claim_fields(me.name, me.tags)
+        self.me = identity.signed(me._replace(tags=inline_tags, tags_hash=tags_hash))
         self.version = 0
-        """The number of changes of the table."""
+        """Incremented on every change to the table."""
         self._hashes = TableHashes()
         self.digest = bytes(HASH_BYTES)
-        """A hash of the members that run, each in its epoch and incarnation."""
+        """Hash of the name, epoch and incarnation of every live member."""
         self._table: dict[str, Claim] = {}
         self.get: Callable[[str], Claim | None] = self._table.get
-        """The claim about a member; the table's own method, since each datagram calls it often."""
+        """Looks up the claim about a member. Bound directly to the dict for speed, because every
+        datagram needs several lookups.
+        """
         self._gone: dict[str, None] = {}
-        """The members in the table that do not run, in the order in which they went."""
+        """Failed and departed members that are still in the table, oldest first."""
         self.recalled: dict[str, Claim] = {}
-        """What an earlier run knew of members that are not in the table: of some, that they left.
+        """Claims persisted by a previous run about members that are not in the table. Some of the
+        claims record a leave.
         """
         self._names: dict[bytes, str] = {}
-        """The name that each key had last."""
+        """The most recent name of each public key."""
         self._others: list[Claim] | None = None
         self._failed: list[Claim] | None = None
         self._addresses: frozenset[Address] | None = None
         self._second_addresses: dict[Address, Address] = {}
-        self._seconds_of = 0
-        """The version of the table that these are of."""
+        self._second_addresses_version = 0
         self.has_seconds = False
-        """Whether any member ever had a second address."""
+        """Whether any member has ever advertised a second address."""
         self._store(self.me)
         self.identity = identity
         self.rumors = Rumors(work)
         self.rtt = RoundTrips(timing)
         self.health = Health(timing)
-        self.urgent = False
-        """Whether there was urgent news since this was last set to False."""
+        self.has_urgent_updates = False
+        """Set when an update should be gossiped immediately. `Dissemination` clears the flag."""
         self.refused = 0
-        """The members that found no room in the table."""
+        """Number of members rejected because the table was full."""
         self.unattributed = 0
-        """The accusations that were not signed by a member that we know."""
+        """Number of accusations ignored for lack of a valid signature from a known member."""
         self.refutations = 0
-        """The accusations that we had to refute."""
+        """Number of accusations that this member has refuted."""
         self.refuted_at: int | None = None
-        """When we last had to refute an accusation."""
-        self._repeat_at = self._lower_health_at = 0
-        self._keyed_at = 0
-        """The incarnation in which our present key began."""
+        """Time of the last refutation."""
+        self._next_regossip_at = self._next_health_penalty_at = 0
+        self._key_incarnation = 0
+        """The incarnation in which the current X25519 key was announced."""
         self.conflicts = NameConflicts(
-            lambda rival: listener.member_changed(NameConflict(self.seen(self.me), rival)),
+            lambda rival: hooks.member_changed(NameConflict(self.seen(self.me), rival)),
             patience,
         )
         self._timing = timing
         self._timers = timers.scope(Membership)
         self._known_since: dict[str, int] = {}
-        """When each name got the key that it has now."""
+        """When each name was first seen with its current key."""
         self._unannounced: dict[str, None] = {}
-        """The members that had failed or left when we first heard of them: users got no event."""
+        """Members that had already failed or left when first seen, so no event was emitted."""
         self.suspicions = Suspicions(
             timing,
-            self._timers,  # one timer per member: it ends a suspicion, or reaps the member
+            # The scope is shared because each member needs only a single timer: either the
+            # suspicion timeout or the reap timer.
+            self._timers,
             self.health,
             members=self.__len__,
             others_alive=lambda: any(other.state is State.ALIVE for other in self.others()),
-            fail=self._suspicion_expired,
-            opened=listener.is_suspected,
+            on_expired=self._suspicion_expired,
+            on_opened=hooks.is_suspected,
         )
         self._tombstones = Tombstones()
         self._refutation_limit = RefutationLimit(timing.probe_interval)
@@ -163,16 +178,16 @@ class Membership:
     # Reading.
 
     def __len__(self) -> int:
-        """The number of members that are taken to run, this one included."""
+        """Return the number of live members. The local member always counts."""
         return len(self._table) - len(self._gone) + (self.me.name in self._gone)
 
     def not_left(self) -> int:
-        """The number of other members in the table that did not leave."""
+        """Return the number of remote members in the table that have not left."""
         gone = [self._table[name] for name in self._gone if name != self.me.name]
         return len(self._table) - 1 - sum(claim.state is State.LEFT for claim in gone)
 
     def others(self) -> list[Claim]:
-        """The other members that are taken to run, in the order in which we first heard of them."""
+        """Return the live (alive or suspect) remote members, in the order they were first seen."""
         if self._others is None:
             self._others = [
                 claim
@@ -182,13 +197,13 @@ class Membership:
         return self._others
 
     def failed(self) -> list[Claim]:
-        """The members that are taken for failed."""
+        """Return the failed members."""
         if self._failed is None:
             self._failed = [c for c in self._table.values() if c.state is State.FAILED]
         return self._failed
 
     def addresses(self) -> frozenset[Address]:
-        """The addresses of the others, including those that failed."""
+        """Return all addresses of the live and failed remote members."""
         if self._addresses is None:
             known = [claim.address for claim in (*self.others(), *self.failed())]
             seconds = [self.second_addresses.get(address) for address in known]
@@ -197,11 +212,12 @@ class Membership:
 
     @property
     def second_addresses(self) -> dict[Address, Address]:
-        """The second address of each member that has one, by its first. Of two members that had one
-        address, the one that runs counts.
+        """Map from the primary address to the second address of each dual-stack member.
+
+        If two members have used the same primary address, the live member takes precedence.
         """
-        if self.has_seconds and self._seconds_of != self.version:
-            self._second_addresses, self._seconds_of = {}, self.version
+        if self.has_seconds and self._second_addresses_version != self.version:
+            self._second_addresses, self._second_addresses_version = {}, self.version
             for claim in sorted(self._table.values(), key=lambda claim: claim.state.running):
                 second = second_address(claim.more)
                 if second is not None:
@@ -209,27 +225,28 @@ class Membership:
         return self._second_addresses
 
     def claims(self, buckets: list[int] | None = None) -> list[Claim]:
-        """The claims in the table: all, or those in these buckets."""
+        """Return the claims in the given hash `buckets`, or all claims by default."""
         if buckets is None:
             return list(self._table.values())
         return [claim for claim in self._table.values() if bucket_of(claim.name) in buckets]
 
     def bucket_hashes(self) -> tuple[bytes, ...]:
-        """A hash of each part of the table. They are equal on two members exactly when both see the
-        same members running.
+        """Return the hash of each bucket of the table.
+
+        Two members have equal hashes exactly when they agree on the set of live members.
         """
         return self._hashes.buckets()
 
     def members(self) -> tuple[Member, ...]:
-        """The table as users see it, by name."""
+        """Return the public view of every member, sorted by name."""
         return tuple(self.seen(self._table[name]) for name in sorted(self._table))
 
     def member(self, name: str) -> Member | None:
-        """One member as users see it, if it is in the table."""
+        """Return the public view of member `name`, or None if the member is unknown."""
         return self.seen(self._table[name]) if name in self._table else None
 
     def seen(self, claim: Claim) -> Member:
-        """What users see of the member that a claim is about."""
+        """Convert `claim` to the `Member` that applications see."""
         rtt = self.rtt.seconds(claim.name)
         return Member(
             name=claim.name,
@@ -245,36 +262,45 @@ class Membership:
     # Applying a claim.
 
     def apply(self, claim: Claim, now: int, *, hearsay: bool = False) -> None:
-        """Accept a claim if it is newer than the one in the table, and its accuser's own."""
+        """Update the table from `claim`, unless the claim is stale or its accuser is unverified.
+
+        `hearsay` marks a claim that was learned by table sync instead of gossip.
+        """
         if claim.accuser and not self._attributable(claim, now):
             self.unattributed += 1
             if claim.state is State.SUSPECT and claim.name not in self._table:
                 record = claim._replace(state=State.ALIVE, accuser="", refused=False, proof=b"")
-                self._add_member(record, now, hearsay=hearsay)  # its own part of the claim is true
+                # The accusation is unverified, but the suspect's own signature is valid, so the
+                # member does exist.
+                self._add_member(record, now, second_hand=hearsay)
         elif claim.name == self.me.name:
             self._apply_to_self(claim, now)
         else:
             if claim.key == self.me.key and claim.state.running and is_copied(claim, self.me):
                 self._listener.has_our_key(claim, now)
-            other = self._names.get(claim.key, claim.name)
-            if other not in (claim.name, self.me.name) and _is_renamed(self._table[other], claim):
-                self._drop_name(self._table[other], now)
+            name_for_key = self._names.get(claim.key, claim.name)
+            if name_for_key not in (claim.name, self.me.name) and _is_renamed(
+                self._table[name_for_key], claim
+            ):
+                self._retire_name(self._table[name_for_key], now)
             known = self._table.get(claim.name)
             if known is None:
-                self._add_member(claim, now, hearsay=hearsay)
+                self._add_member(claim, now, second_hand=hearsay)
             elif known.key != claim.key and known.state.running:
-                self._dispute_name(known, claim, now)
+                self._handle_name_conflict(known, claim, now)
             elif claim.order > known.order:
-                self._update_member(claim, known, now, hearsay=hearsay)
+                self._update_member(claim, known, now, second_hand=hearsay)
             elif claim.order == known.order and claim.state is State.SUSPECT and not hearsay:
                 self._confirm(claim, now)
             elif claim.refused > known.refused and known.state is State.FAILED:
-                self._learn_refusal(claim, known, now)
+                self._apply_port_unreachable(claim, known, now)
 
     def _attributable(self, claim: Claim, now: int) -> bool:
-        """Whether an accusation is signed by the accuser that it names, and we have known that
-        member for a while: otherwise one datagram could bring its own accusers. We answer any
-        accusation of ourselves, since others may know the accuser by another key and believe it.
+        """Return whether the accusation in `claim` is signed by an established member.
+
+        The accuser must have been known for a full probe interval. Otherwise a single datagram
+        could introduce its own accusers. Accusations against the local member always pass, because
+        other members may know the accuser under a different key and believe the accusation.
         """
         if claim.name == self.me.name:
             return True
@@ -285,37 +311,40 @@ class Membership:
             now - self._known_since[accuser.name] >= self._timing.probe_interval
         )
 
-    def _add_member(self, claim: Claim, now: int, *, hearsay: bool) -> None:
-        """Apply a claim about a member that is not in the table."""
-        if hearsay and not claim.state.running:
-            return  # or tables would exchange members that are gone for ever
+    def _add_member(self, claim: Claim, now: int, *, second_hand: bool) -> None:
+        """Apply a claim about a member that is not yet in the table."""
+        if second_hand and not claim.state.running:
+            # Otherwise, table sync would keep reintroducing members that have been reaped.
+            return
         if self._has_new_name(claim):
             return
-        earlier = self.recalled.get(claim.name)
-        if earlier is not None and claim.state is State.LEFT and claim.epoch < earlier.epoch:
-            return  # it has returned since
-        last = self._tombstones.of(claim)
-        if last is not None and claim.order[:2] <= last:
-            # An old claim. But if the member still runs in that incarnation, because it never heard
-            # that it was accused, it can show so by an answer.
-            if claim.order[:2] == last and claim.state.running and not hearsay:
+        restored = self.recalled.get(claim.name)
+        if restored is not None and claim.state is State.LEFT and claim.epoch < restored.epoch:
+            # The member has rejoined since this leave.
+            return
+        tombstone = self._tombstones.of(claim)
+        if tombstone is not None and claim.order[:2] <= tombstone:
+            # The claim is stale. However, a member that never learned of its accusation may still
+            # be running in the same incarnation, and can prove so by answering a probe.
+            if claim.order[:2] == tombstone and claim.state.running and not second_hand:
                 self._listener.is_contested(claim, claim, now)
             return
-        if not self._make_room():
+        if not self._ensure_capacity():
             return
         if claim.state is State.FAILED:
             self._apply_failed(claim, None, now)
         else:
-            self._accept(claim, None, now, spread=not hearsay)
+            self._accept(claim, None, now, spread=not second_hand)
 
-    def _update_member(self, claim: Claim, known: Claim, now: int, *, hearsay: bool) -> None:
-        """Apply a claim that is newer than the `known` one."""
+    def _update_member(self, claim: Claim, known: Claim, now: int, *, second_hand: bool) -> None:
+        """Apply a claim that overrides the `known` claim about the same member."""
         if known.key != claim.key and self._has_new_name(claim):
             return
         if claim.state is State.LEFT and claim.accuser and known.state not in _GIVEN_UP:
-            return  # a member that is alive here cannot be made to leave
+            # A force-leave does not apply to a member that is alive in the local view.
+            return
         if claim.state is State.FAILED:
-            if not hearsay:
+            if not second_hand:
                 self._apply_failed(claim, known, now)
                 return
             if not known.state.running:
@@ -323,11 +352,14 @@ class Membership:
             if known.state is State.SUSPECT and claim.order[:2] == known.order[:2]:
                 return
             claim = claim._replace(state=State.SUSPECT)
-        self._accept(claim, known, now, spread=not hearsay or claim.state in _PASSED_ON)
+        self._accept(
+            claim, known, now, spread=not second_hand or claim.state in _ALWAYS_GOSSIPED_STATES
+        )
 
     def _apply_failed(self, claim: Claim, known: Claim | None, now: int) -> None:
-        """Apply a claim that a member has failed, in an epoch and incarnation in which it has not
-        failed here. It counts as an accusation, until enough others accuse the member too.
+        """Apply the first failure claim for this epoch and incarnation of a member.
+
+        The claim counts only as an accusation until enough members have accused the same suspect.
         """
         if self._timing.verdicts > 1:
             accusation = claim._replace(state=State.SUSPECT)
@@ -335,37 +367,42 @@ class Membership:
                 self._accept(accusation, known, now, spread=True)
             else:
                 self._confirm(accusation, now)
-            if not self.suspicions.add_verdict(claim):
+            if not self.suspicions.add_failure_claim(claim):
                 return
             known = self._table[claim.name]
         self._fail(claim, known, now)
 
-    def _dispute_name(self, known: Claim, claim: Claim, now: int) -> None:
-        """Another key claims the name of a member that runs. The name stays with that member as
-        long as it does, so it is asked at its address if the newcomer started later.
+    def _handle_name_conflict(self, known: Claim, claim: Claim, now: int) -> None:
+        """Handle a claim in which a different key uses the name of the live member `known`.
+
+        The current holder keeps the name while it is live. If the newcomer started later, it may
+        have replaced the holder, so the holder's address is probed to find out.
         """
         self.conflicts.count += 1
         if claim.state.running and claim.epoch > known.epoch:
             self._listener.is_contested(known, claim, now)
 
     def replace_member(self, known: Claim, successor: Claim, now: int) -> None:
-        """Another boot answers at the address of a `known` member, under its name; or a member that
-        we had forgotten answers, and is its own successor. Accept it, unless the table has changed
-        since we asked.
+        """Replace `known` with `successor`, which has answered a probe at the address of `known`.
+
+        Both arguments are the same claim when a reaped member turns out to be running. The call has
+        no effect if the table entry has changed since the probe was sent.
         """
         current = self._table.get(known.name)
-        if current == known or (current is None and known == successor and self._make_room()):
+        if current == known or (current is None and known == successor and self._ensure_capacity()):
             self._accept(successor, current, now, spread=True)
 
     def _accept(self, claim: Claim, known: Claim | None, now: int, *, spread: bool) -> None:
-        """Put a claim into the table, with all that follows: news, timers, and users' events."""
+        """Store `claim`, reset the member's timer and emit an event. Gossip the claim if
+        `spread`.
+        """
         if known is None or known.key != claim.key:
             self._known_since[claim.name] = now
         self._store(claim)
         self.tags.update(known, claim)
         if spread:
             self.rumors.spread(claim.name, encode_claim(claim))
-            self.urgent = self.urgent or known is not None
+            self.has_urgent_updates = self.has_urgent_updates or known is not None
         self._start_timers(claim, now)
         self._emit_event(known, claim)
         if claim.state is State.LEFT:
@@ -379,44 +416,46 @@ class Membership:
         if known is None and self.recalled:
             self.recalled.pop(claim.name, None)
         if known is None or known.key != claim.key:
-            self._forget_key(known)
+            self._unindex_key(known)
             self._names[claim.key] = claim.name
         if claim.state.running:
             self._gone.pop(claim.name, None)
         else:
             self._gone.setdefault(claim.name)
-        self._changed()
+        self._on_table_changed()
 
-    def _forget_key(self, gone: Claim | None) -> None:
+    def _unindex_key(self, gone: Claim | None) -> None:
         if gone is not None and self._names.get(gone.key) == gone.name:
             del self._names[gone.key]
 
     def _has_new_name(self, claim: Claim) -> bool:
-        """Whether the process that a claim is about is known here by a later name."""
+        """Return whether the process in `claim` is already known under a newer name."""
         known = self._table.get(self._names.get(claim.key, ""))
         return known is not None and _is_renamed(claim, known)
 
-    def _drop_name(self, former: Claim, now: int) -> None:
-        """A process goes on under another name: to users, the member of this name has left, and the
-        name is free at once.
+    def _retire_name(self, previous: Claim, now: int) -> None:
+        """Remove the `previous` name of a renamed process, and free the name immediately.
+
+        The application sees a leave event for the previous name.
         """
-        gone = former._replace(state=State.LEFT)
+        gone = previous._replace(state=State.LEFT)
         self._store(gone)
         self.rumors.drop(gone.name)
-        if former.name != self.me.name:
+        if previous.name != self.me.name:
             self._start_timers(gone, now)
-            self._emit_event(former, gone)
+            self._emit_event(previous, gone)
         self._timers.stop(("member", gone.name))
         self._forget(gone)
 
-    def _changed(self) -> None:
+    def _on_table_changed(self) -> None:
         self.version += 1
         self._work |= OF_MEMBERS
         self._others = self._failed = self._addresses = None
 
     def _start_timers(self, claim: Claim, now: int) -> None:
-        """A suspect fails when its time is up, and a member that is gone is forgotten after
-        `reap_after`.
+        """Start the suspicion timer of a suspect, or the reap timer of a failed or departed member.
+
+        Any previous suspicion of the member is closed first.
         """
         self.suspicions.close(claim, now)
         if claim.state is State.SUSPECT:
@@ -430,7 +469,7 @@ class Membership:
     def _emit_event(self, known: Claim | None, claim: Claim) -> None:
         if claim.name in self._unannounced:
             known = None
-        kind = event_of(known, claim)
+        kind = event_type_for(known, claim)
         if claim.state.running:
             self._unannounced.pop(claim.name, None)
         elif known is None:
@@ -439,263 +478,294 @@ class Membership:
             self._listener.member_changed(kind(self.seen(claim)))
 
     def learn_tags(self, name: str, tags: TagPairs) -> None:
-        """Take in large tags that another member sent, if they are the ones that are missing."""
+        """Store the fetched large `tags` of member `name`, if they match the advertised hash."""
         if self.tags.learn(name, tags):
             self._listener.member_changed(MemberUpdated(self.seen(self._table[name])))
 
     # Accusations.
 
     def accuse(self, suspect: Claim, now: int, *, refused: bool) -> None:
-        """Suspect a member that did not answer us in this epoch and incarnation; `refused` if its
-        host refused our probe.
+        """Accuse `suspect` of not responding in its current epoch and incarnation.
+
+        `refused` means that the probe triggered an ICMP port unreachable error.
         """
         accused = suspect._replace(state=State.SUSPECT, accuser=self.me.name, refused=refused)
         self.apply(self.identity.accused(accused), now)
 
-    def apply_testimony(
+    def apply_signed_nack(
         self, suspect: Claim, witness: str, proof: bytes, now: int, *, refused: bool
     ) -> None:
-        """Apply the accusation of a witness, which got no answer either; it signed the `proof`."""
+        """Count a nack from `witness` as an accusation of `suspect`. `proof` is its signature."""
         accused = suspect._replace(
             state=State.SUSPECT, accuser=witness, refused=refused, proof=proof
         )
         self.apply(accused, now)
 
-    def sign_testimony(self, suspect: Claim, *, refused: bool) -> bytes:
-        """Our signature under an accusation, for the member that asked us to probe the suspect."""
+    def sign_nack(self, suspect: Claim, *, refused: bool) -> bytes:
+        """Return the signature that turns a nack into this member's accusation of `suspect`."""
         accused = suspect._replace(state=State.SUSPECT, accuser=self.me.name, refused=refused)
         return self.identity.accused(accused).proof
 
     def _confirm(self, claim: Claim, now: int) -> None:
-        """Apply the accusation of a suspect by a further member."""
+        """Record a confirmation of an open suspicion, and gossip it if it shortens the timeout."""
         if self.suspicions.confirm(claim, now):
             self.rumors.add(claim.name, claim.accuser, encode_claim(claim))
 
     def _suspicion_expired(self, name: str, now: int) -> None:
-        """A suspect did not refute in time: it has failed, by our verdict."""
+        """Declare suspect `name` failed, because it did not refute in time."""
         known, suspicion = self._table[name], self.suspicions.get(name)
         refused = suspicion is not None and suspicion.refused(self.me.name)
-        self._fail(self._verdict(known, refused=refused), known, now)
+        self._fail(self._sign_failure(known, refused=refused), known, now)
 
-    def _verdict(self, known: Claim, *, refused: bool) -> Claim:
-        """Our word that a member has failed; `refused` if its host refused our own probe."""
+    def _sign_failure(self, known: Claim, *, refused: bool) -> Claim:
+        """Return a failure claim about `known`, signed by this member.
+
+        `refused` means that this member's own probe triggered a port unreachable error.
+        """
         failed = known._replace(state=State.FAILED, accuser=self.me.name, refused=refused)
         return self.identity.accused(failed)
 
     def _fail(self, claim: Claim, known: Claim | None, now: int) -> None:
-        """Accept that a member has failed, and pass on enough accusations for others to believe
-        it.
-        """
+        """Mark a member as failed, and gossip enough accusations to convince the cluster."""
         suspicion = self.suspicions.get(claim.name)
         self._accept(claim, known, now, spread=True)
         if suspicion is not None and self._timing.verdicts > 1:
             for accusation in [*suspicion.accusers.values()][: self._timing.verdicts]:
                 self.rumors.add(claim.name, accusation.accuser, encode_claim(accusation))
             if suspicion.refused(self.me.name) and not claim.refused:
-                self._replace_verdict(self._verdict(claim, refused=True), now)
+                self._replace_failure_claim(self._sign_failure(claim, refused=True), now)
 
-    def _learn_refusal(self, claim: Claim, known: Claim, now: int) -> None:
-        """The host of a member that has failed here refused an accuser."""
+    def _apply_port_unreachable(self, claim: Claim, known: Claim, now: int) -> None:
+        """Handle a port unreachable report about a member that is already marked as failed."""
         if claim.order[:2] != known.order[:2]:
-            return  # that was another boot, or the member has refuted since
+            # The report is about a different epoch, or the member has refuted since.
+            return
         if claim.state is State.FAILED:
-            self._replace_verdict(claim, now)
-        elif claim.accuser == self.me.name:  # any other gives its verdict itself
-            self._replace_verdict(self._verdict(known, refused=True), now)
+            self._replace_failure_claim(claim, now)
+        elif claim.accuser == self.me.name:
+            # Remote accusers sign and gossip their own failure claims.
+            self._replace_failure_claim(self._sign_failure(known, refused=True), now)
 
-    def _replace_verdict(self, verdict: Claim, now: int) -> None:
-        """Keep the verdict of a member that was refused in place of one that was not, and pass it
-        on: the quorum view of every member needs it.
+    def _replace_failure_claim(self, failure: Claim, now: int) -> None:
+        """Replace a stored failure claim with `failure`, which reports port unreachable.
+
+        The new claim is gossiped, because every member's quorum view depends on the report.
         """
-        self._store(verdict)
-        self._start_timers(verdict, now)
-        self.rumors.add(verdict.name, verdict.accuser, encode_claim(verdict))
+        self._store(failure)
+        self._start_timers(failure, now)
+        self.rumors.add(failure.name, failure.accuser, encode_claim(failure))
         self._work.add("quorum")
 
     def absent(self) -> list[Claim]:
-        """The members that an earlier run knew and that did not leave, as far as is known."""
+        """Return the members from a previous run that are neither listed nor known to have left."""
         return [claim for claim in self.recalled.values() if claim.state is not State.LEFT]
 
     def force_leave(self, name: str, now: int) -> bool:
-        """Declare that a suspected, failed or absent member has left, which only that member can
-        refute. False if there is no such member.
+        """Mark the suspect, failed or absent member `name` as having left.
+
+        Only the member itself can refute a force-leave. Return False if there is no such member.
         """
         known = self._table.get(name)
         candidates = self.absent() if known is None else [known] * (known.state in _GIVEN_UP)
-        given_up = next((claim for claim in candidates if claim.name == name), None)
-        if given_up is None:
+        target = next((claim for claim in candidates if claim.name == name), None)
+        if target is None:
             return False
-        self._send_away(given_up, known, now)
+        self._mark_left(target, known, now)
         return True
 
     def expel(self, claim: Claim, now: int) -> None:
-        """Take a listed or absent member for departed, which has to show a valid secret to come
-        back.
-        """
+        """Mark a listed or absent member as having left. It needs a valid secret to rejoin."""
         if claim.state is not State.LEFT:
-            self._send_away(claim, self._table.get(claim.name), now)
+            self._mark_left(claim, self._table.get(claim.name), now)
 
-    def _send_away(self, member: Claim, known: Claim | None, now: int) -> None:
+    def _mark_left(self, member: Claim, known: Claim | None, now: int) -> None:
         gone = member._replace(state=State.LEFT, accuser=self.me.name, refused=False)
         self._accept(self.identity.accused(gone), known, now, spread=True)
 
-    # Ourselves.
+    # The local member.
 
     def leave(self, *, has_unsent: bool = False) -> None:
-        """Announce that this member leaves, and whether others may lack some of its data.
+        """Announce that this member is leaving. Accusations are no longer refuted afterwards.
 
-        The member refutes nothing after that.
+        `has_unsent` means that some local data may not have been replicated yet.
         """
         self._declare(self.me._replace(state=State.LEFT, more=self.me.more + UNSENT * has_unsent))
 
     def move(self, address: Address) -> None:
-        """Announce a new address of ours."""
+        """Advertise a new `address` for this member."""
         if self.me.state is State.ALIVE and self.me.incarnation < U64:
             incarnation = self.me.incarnation + 1
             self._declare(self.me._replace(address=address, incarnation=incarnation))
 
-    def rekey(self, more: bytes) -> None:
-        """Announce another public key of ours, which is in `more`."""
-        if self.me.state is State.ALIVE and self.me.incarnation < U64 and more != self.me.more:
-            self._declare(self.me._replace(more=more, incarnation=self.me.incarnation + 1))
+    def rekey(self, extensions: bytes) -> None:
+        """Advertise a new X25519 public key, which is encoded in `extensions`."""
+        if (
+            self.me.state is State.ALIVE
+            and self.me.incarnation < U64
+            and extensions != self.me.more
+        ):
+            self._declare(self.me._replace(more=extensions, incarnation=self.me.incarnation + 1))
 
     def retag(self, tags: TagPairs) -> None:
-        """Announce new tags of ours."""
+        """Advertise new `tags` for this member."""
         if self.me.incarnation < U64:
-            riding, tags_hash = self.tags.carried(self.me.name, tags)
-            tagged = self.me._replace(tags=riding, tags_hash=tags_hash)
+            inline_tags, tags_hash = self.tags.claim_fields(self.me.name, tags)
+            tagged = self.me._replace(tags=inline_tags, tags_hash=tags_hash)
             self._declare(tagged._replace(incarnation=self.me.incarnation + 1))
 
     def rename(self, name: str, now: int, identity: Identity | None = None) -> None:
-        """Go on under another name, in the next epoch: by that and our key, other members know that
-        we are no further member. With another `identity`, we are one.
+        """Switch to a new `name` and increment the epoch.
+
+        Remote members recognize a rename by the unchanged key and the adjacent epoch. If a new
+        `identity` is given, they see a separate member instead.
         """
-        former, tags = self.me, self.tags.of(self.me)
+        previous, tags = self.me, self.tags.of(self.me)
         self._timers.stop("refute")
-        self._drop_name(former, now)
-        riding, tags_hash = self.tags.carried(name, tags)
-        me = former._replace(name=name, epoch=former.epoch + 1, incarnation=0)
+        self._retire_name(previous, now)
+        inline_tags, tags_hash = self.tags.claim_fields(name, tags)
+        me = previous._replace(name=name, epoch=previous.epoch + 1, incarnation=0)
         if identity is not None:
-            # The former key belongs to the original member, whose epoch may be lower than ours.
-            self._tombstones.discard(former)
+            # The previous key belongs to the original member, whose epoch may be lower than the
+            # clone's. A tombstone would block the original's claims.
+            self._tombstones.discard(previous)
             self.identity, me = identity, me._replace(key=identity.key)
-        self._declare(me._replace(tags=riding, tags_hash=tags_hash))
+        self._declare(me._replace(tags=inline_tags, tags_hash=tags_hash))
 
     def _apply_to_self(self, claim: Claim, now: int) -> None:
-        """Apply a claim about our own name, by the first row that fits:
+        """Apply a claim about the local member's name. The first matching row decides:
 
-        | key     | claim                       | meaning                      | reaction          |
-        | ------- | --------------------------- | ---------------------------- | ----------------- |
-        | another | running, at another address | another process has our name | give way, or tell |
-        | any     | not newer than our own      | old news                     | repeat our own    |
-        | any     | with the greatest number    | no claim can outrank it      | count a conflict  |
-        | ours    | in our epoch, not alive     | an accusation                | refute            |
-        | ours    | in our epoch, alive         | not by this process          | none              |
-        | ours    | running, at another address | another process has our key, | none more         |
-        |         |                             | or had it: it is asked       |                   |
-        | any     | any other                   | an earlier process here; the | go above its      |
-        |         |                             | clock has gone back since    | epoch             |
+        | Key     | Claim                  | Meaning                       | Action            |
+        | ------- | ---------------------- | ----------------------------- | ----------------- |
+        | foreign | live, other address    | name conflict                 | rename, or report |
+        | any     | not newer than local   | stale claim                   | gossip own claim  |
+        | any     | at the numeric limit   | cannot be overridden          | count a conflict  |
+        | own     | same epoch, not alive  | accusation                    | refute            |
+        | own     | same epoch, alive      | made by a different process   | ignore            |
+        | own     | live, other address    | possible clone                | clone check only  |
+        | any     | anything else          | previous process; the clock   | raise the epoch   |
+        |         |                        | has since been set back       |                   |
 
-        Once we leave, we only report conflicts. The last row holds for another key only up to
-        `EPOCH_MAX`.
+        After leaving, the member only reports conflicts. For a foreign key, the last row applies
+        only to epochs below `EPOCH_MAX`.
         """
         me = self.me
         same_key = claim.key == me.key
-        elsewhere = claim.state.running and claim.address != me.address
-        if elsewhere and is_copied(claim, me):
+        live_elsewhere = claim.state.running and claim.address != me.address
+        if live_elsewhere and is_copied(claim, me):
             self._listener.has_our_key(claim, now)
-        if elsewhere and not same_key:
+        if live_elsewhere and not same_key:
             if not self._listener.has_rival(claim, now):
-                self.conflicts.add_rival(claim.address, now)  # neither of us can settle that
+                # Automatic renaming is not possible, so an operator has to resolve the conflict.
+                self.conflicts.add_rival(claim.address, now)
         elif claim.order <= me.order:
-            self._repeat_own_claim(claim, now)
-            gone = not claim.state.running and same_key and claim.epoch == me.epoch
-            if gone and me.state is State.ALIVE and claim.incarnation >= self._keyed_at:
-                # Nobody has heard our refutation: see `more_after_failure`.
+            self._regossip_own_claim(claim, now)
+            declared_gone = not claim.state.running and same_key and claim.epoch == me.epoch
+            if (
+                declared_gone
+                and me.state is State.ALIVE
+                and claim.incarnation >= self._key_incarnation
+            ):
+                # The refutation has evidently not arrived. Rotate the key as after any failure: see
+                # `more_after_failure`.
                 self.rekey(self._listener.more_after_failure(now))
         elif max(claim.order) >= U64 - 1:
             self.conflicts.count += 1
         elif same_key and claim.epoch == me.epoch:
             if claim.state is not State.ALIVE and me.state is not State.LEFT:
                 self._refute(claim, now)
-        elif me.state is State.ALIVE and not elsewhere and (same_key or claim.epoch < EPOCH_MAX):
-            # Two copies may both go above a third one, and have to differ.
-            above = 1 + int.from_bytes(me.more[:1], "big")
-            more = self._listener.more_after_failure(now) if same_key else me.more
-            self._declare(me._replace(epoch=claim.epoch + above, more=more))
+        elif (
+            me.state is State.ALIVE and not live_elsewhere and (same_key or claim.epoch < EPOCH_MAX)
+        ):
+            # Two clones may override the same claim and must end up with different epochs, so the
+            # increment is derived from the random replica ID.
+            increment = 1 + int.from_bytes(me.more[:1], "big")
+            extensions = self._listener.more_after_failure(now) if same_key else me.more
+            self._declare(me._replace(epoch=claim.epoch + increment, more=extensions))
 
-    def _repeat_own_claim(self, claim: Claim, now: int) -> None:
-        """Spread our own claim again if a member still believes an earlier epoch or incarnation;
-        not each time, since slow networks deliver old news late.
+    def _regossip_own_claim(self, claim: Claim, now: int) -> None:
+        """Gossip the local claim again if `claim` shows that some member has an older version.
+
+        This happens at most once per probe interval, because a slow network can deliver stale
+        claims for a long time.
         """
         me = self.me
         outdated = claim.order[:2] < me.order[:2] and me.state is State.ALIVE
-        if outdated and now >= self._repeat_at:
-            self._repeat_at = now + self._timing.probe_interval
+        if outdated and now >= self._next_regossip_at:
+            self._next_regossip_at = now + self._timing.probe_interval
             self.rumors.spread(me.name, encode_claim(me))
 
     def _refute(self, claim: Claim, now: int) -> None:
-        """Raise our incarnation above that of an accusation, now or when the rate limit allows."""
+        """Raise the local incarnation above the accusation in `claim`, subject to a rate limit."""
         due = self._refutation_limit.due(now)
         if due > now:
             self._timers.set("refute", due, partial(self._apply_to_self, claim))
             return
-        gone = not claim.state.running
-        more = self._listener.more_after_failure(now) if gone else self.me.more
-        self._declare(self.me._replace(more=more, incarnation=claim.incarnation + 1))
+        declared_gone = not claim.state.running
+        extensions = self._listener.more_after_failure(now) if declared_gone else self.me.more
+        self._declare(self.me._replace(more=extensions, incarnation=claim.incarnation + 1))
         self.refutations += 1
         self.refuted_at = now
         accuser = self._table.get(claim.accuser)
-        if accuser is not None and is_proven(claim, accuser.key) and now >= self._lower_health_at:
-            # Once per interval, since many members accuse us of the same silence.
-            self._lower_health_at = now + self._timing.probe_interval
+        if (
+            accuser is not None
+            and is_proven(claim, accuser.key)
+            and now >= self._next_health_penalty_at
+        ):
+            # Lower local health at most once per interval, because a single pause triggers
+            # accusations from many members.
+            self._next_health_penalty_at = now + self._timing.probe_interval
             self.health.worse()
 
     def _declare(self, me: Claim) -> None:
-        """Sign a new claim about ourselves, and spread it at once."""
+        """Sign `me` as the new local claim, and queue it for immediate gossip."""
         if me.more != self.me.more:
-            self._keyed_at = me.incarnation
+            self._key_incarnation = me.incarnation
         me = self.me = self.identity.signed(me)
         self._store(me)
         self.rumors.spread(me.name, encode_claim(me))
-        self.urgent = True
+        self.has_urgent_updates = True
 
-    # Forgetting.
+    # Reaping.
 
-    def _make_room(self) -> bool:
-        """Ensure that the table has room for one more member: forget the one that has been gone for
-        longest if it is full. False, and counted, if no member is gone.
+    def _ensure_capacity(self) -> bool:
+        """Ensure that the table can hold a new member, evicting the oldest failed or departed
+        entry.
+
+        Return False, and count a rejection, if the table is full of live members.
         """
         if len(self._table) < MAX_MEMBERS:
             return True
-        gone = next((name for name in self._gone if name != self.me.name), None)
-        if gone is None:
+        oldest = next((name for name in self._gone if name != self.me.name), None)
+        if oldest is None:
             self.refused += 1
             return False
-        self._timers.stop(("member", gone))
-        self._forget(self._table[gone])
+        self._timers.stop(("member", oldest))
+        self._forget(self._table[oldest])
         return True
 
     def _forget(self, gone: Claim) -> None:
-        """Drop a member that does not run, unless a newer claim has come; keep its tombstone."""
+        """Replace a failed or departed member with a tombstone, unless a newer claim has
+        arrived.
+        """
         if self._table.get(gone.name) == gone:
             del self._table[gone.name], self._gone[gone.name]
-            self._forget_key(gone)
-            self._changed()
-            self._known_since.pop(gone.name, None)  # we never met ourselves
+            self._unindex_key(gone)
+            self._on_table_changed()
+            # A retired name of the local member has no entry in `_known_since`.
+            self._known_since.pop(gone.name, None)
             self._unannounced.pop(gone.name, None)
             self.rtt.forget(gone.name)
             self.tags.forget(gone.name)
-            self._tombstones.keep(gone)
+            self._tombstones.add(gone)
             self._listener.is_forgotten(gone.name)
 
     # Invariants.
 
     def check(self) -> None:
         self._check_table()
-        assert self._table[self.me.name] == self.me, "our own record is out of step"
+        assert self._table[self.me.name] == self.me, "the table has a stale local claim"
         assert self.me.state in (State.ALIVE, State.LEFT), (
-            f"we believe of ourselves that we are {self.me.state}"
+            f"invalid state for the local member: {self.me.state}"
         )
         assert len(self._table) <= MAX_MEMBERS, "too many members"
         suspects = [name for name, c in self._table.items() if c.state is State.SUSPECT]
@@ -704,19 +774,19 @@ class Membership:
     def _check_table(self) -> None:
         others, failed = self.others(), self.failed()
         self._others = self._failed = self._addresses = None
-        assert others == self.others(), "the running members are out of step with the table"
-        assert failed == self.failed(), "the failed members are out of step with the table"
+        assert others == self.others(), "the cache of live members does not match the table"
+        assert failed == self.failed(), "the cache of failed members does not match the table"
         gone = sorted(name for name, claim in self._table.items() if not claim.state.running)
-        assert gone == sorted(self._gone), "the members gone are out of step with the table"
-        assert len(self) == len(others) + 1, "the number of members is out of step with the table"
+        assert gone == sorted(self._gone), "the index of inactive members does not match the table"
+        assert len(self) == len(others) + 1, "the member count does not match the table"
         for name, claim in self._table.items():
-            assert name == claim.name, f"{claim} is filed under {name}"
+            assert name == claim.name, f"{claim} is stored under the wrong name {name}"
         for key, name in self._names.items():
-            assert self._table[name].key == key, f"{name} is filed under a key of another member"
+            assert self._table[name].key == key, f"{name} is indexed under the wrong key"
         self._hashes.check(self._table.values())
 
 
-def _is_renamed(former: Claim, claim: Claim) -> bool:
-    """Whether two claims are about one boot, which had the name of `former` first."""
-    same = former.key == claim.key and former.name != claim.name
-    return same and 0 < claim.epoch - former.epoch < RENAMED_WITHIN
+def _is_renamed(previous: Claim, claim: Claim) -> bool:
+    """Return whether `claim` describes the same process as `previous`, after a rename."""
+    same = previous.key == claim.key and previous.name != claim.name
+    return same and 0 < claim.epoch - previous.epoch < MAX_RENAME_EPOCH_GAP

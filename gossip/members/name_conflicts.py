@@ -1,4 +1,4 @@
-"""Name conflicts: other processes with our name or our key are counted and reported to users."""
+"""Counts and reports processes that use the local member's name or key."""
 
 from __future__ import annotations
 
@@ -7,33 +7,38 @@ from collections.abc import Callable
 from coterie.gossip.member import Address
 from coterie.gossip.timing import SECOND
 
-REPORT_EVERY = 10 * SECOND
-"""The least time between two reports to users. A process that has the secret can claim our name
-without end."""
+REPORT_INTERVAL_NS = 10 * SECOND
+"""Minimum time between reports to the application. Any process with the cluster secret can send an
+unlimited number of conflicting claims.
+"""
 
 
 class NameConflicts:
-    """Counts the conflicts, and reports those about our own name at a limited rate."""
+    """Counts all name conflicts, and reports conflicts over the local name at a limited rate."""
 
-    def __init__(self, tell: Callable[[Address], None], patience: int) -> None:
-        """`tell` reports the address of a rival to users, when the conflict has lasted for
-        `patience`: some are settled by a new name.
+    def __init__(self, on_conflict: Callable[[Address], None], grace_ns: int) -> None:
+        """Call `on_conflict` with the conflicting address once a conflict has lasted `grace_ns`.
+
+        The grace period gives automatic renaming time to resolve the conflict.
         """
         self.count = 0
-        """All claims to a name that another key holds, the names of other members included."""
-        self._patience = patience
-        self._tell = tell
-        self._quiet_until = 0
-        self._began = self._latest = -REPORT_EVERY
+        """Number of claims for a name held by a different key, including remote members' names."""
+        self._grace_ns = grace_ns
+        self._on_conflict = on_conflict
+        self._next_report_at = 0
+        self._first_seen_at = self._last_seen_at = -REPORT_INTERVAL_NS
 
-    def add_rival(self, address: Address, now: int, patience: int = 0) -> None:
-        """Another process at this address uses our name or our key. Users are told when that has
-        lasted for `patience`, or for that of this member if it is longer.
+    def add_rival(self, address: Address, now: int, grace_ns: int = 0) -> None:
+        """Record that the process at `address` uses the local name or key.
+
+        `grace_ns` applies instead of the default grace period if it is longer.
         """
         self.count += 1
-        if now - self._latest >= REPORT_EVERY:
-            self._began = now
-        self._latest = now
-        if now >= self._quiet_until and now - self._began >= max(patience, self._patience):
-            self._quiet_until = now + REPORT_EVERY
-            self._tell(address)
+        if now - self._last_seen_at >= REPORT_INTERVAL_NS:
+            self._first_seen_at = now
+        self._last_seen_at = now
+        if now >= self._next_report_at and now - self._first_seen_at >= max(
+            grace_ns, self._grace_ns
+        ):
+            self._next_report_at = now + REPORT_INTERVAL_NS
+            self._on_conflict(address)

@@ -1,28 +1,31 @@
-"""Quorum view: whether most members are here. Advice to applications; no member is shut down by it.
+"""The quorum view: whether a majority of the expected members is present.
 
-*Present* are this member and every other that is alive or suspected. A suspect counts until it
-fails, for most suspicions are refuted. *Expected* is what was configured, a number of members or
-their names; otherwise all members that were known here and did not leave. Failed members stay
-expected for as long as they are listed (`Timing.reap_after`, a day), since a member that is cut off
-cannot tell their crash from its own isolation. After that they are taken for gone: nobody could
-name them any more, so nobody could say that they will not return.
+The view is advisory. Applications may act on it, but coterie never shuts down a member because of
+the view.
 
-A failed member whose host refuses its port is gone earlier, for its process has ended. But a
-firewall that cuts a cluster in two may refuse as well, and then each side sees the other refused.
-So such a member is expected until more than half of the expected ones have *answered since*: a
-probe or a call that was made after it fell silent. Behind a cut, no member of the other side
-answers. So a minority never drops one, however its verdicts come one after the other.
+The *present* members are the local member and all alive or suspect peers. Suspects count because
+most suspicions are refuted. The *expected* members are configured as a number or a list of names,
+and default to all known members that have not left. A partitioned member cannot distinguish a
+peer's crash from its own isolation, so failed members remain expected until they are reaped
+(`Timing.reap_after`, a day by default). They cannot remain expected any longer, because an operator
+cannot force-leave a member that is no longer listed.
 
-The view is *majority* when more than half of the expected members are present, and *minority* when
-half or fewer are, so of two equal parts neither is the majority. It is *unknown* until it has been
-one of the two for long enough, while none of the join addresses has led to a member, and after this
-member left.
+A failed member is dropped sooner if its host reports ICMP port unreachable, which normally means
+that the process has exited. However, a firewall that partitions the cluster may send the same error
+to both sides. The member therefore remains expected until more than half of the expected members
+have responded to a probe or join request sent after the member became unresponsive. No responses
+cross a partition, so a minority never drops a member, regardless of the order in which the failures
+are detected.
 
-The view is level-triggered: only the expected members are remembered, and the present ones are
-counted anew from the table each time. It is slow on purpose: it changes only when the new state has
-held for `STABLE_AFTER`, so an unstable link does not make applications switch to and fro. (Pekko's
-`stable-after` waits until nothing changes in the table at all, which may never happen where members
-come and go.)
+The state is "majority" if more than half of the expected members are present, and "minority"
+otherwise, so neither side of an even split has a majority. The state is "unknown" until the first
+result is stable, while no join address has led to a member, and after the local member has left.
+
+The view is level-triggered: only the expected members are stored, and the present members are
+recounted from the table each time. The view is also debounced. A new state must hold for
+`STABLE_AFTER_NS`, so that a flapping link does not make applications switch back and forth.
+(Pekko's `stable-after` instead waits until the whole table stops changing, which may never happen
+in a cluster with constant churn.)
 """
 
 from __future__ import annotations
@@ -40,47 +43,49 @@ from coterie.gossip.timing import SECOND
 from .membership import MAX_MEMBERS
 from .reconnect import Reconnect
 
-STABLE_AFTER = 5 * SECOND
-"""The time for which a new state must hold before users see it (Pekko: 20 s, as it then ends
-processes). Longer gives fewer changes, but both sides of a partition believe for longer that they
-are the majority."""
+STABLE_AFTER_NS = 5 * SECOND
+"""How long a new state must hold before it is reported. A higher value reduces flapping, but
+extends the time during which both sides of a partition report a majority. Pekko uses 20 s, because
+it then shuts down processes.
+"""
 
 Expected = int | Collection[str] | None
-"""A number of members, their names, or None: all that were known, for as long as they are listed
-and did not leave."""
+"""The expected members, as a count or as names. None means all listed members that have not
+left.
+"""
 
 
 @dataclass(slots=True)
 class Steady:
-    """A state that changes only when the new one has held for `hold` nanoseconds."""
+    """A debounced state, which changes only after the new value has held for `hold_ns`."""
 
-    hold: int
+    hold_ns: int
     state: QuorumState = "unknown"
     since: int | None = None
-    """When `_next_state` was first seen; None while nothing differs from `state`."""
+    """When `_next_state` was first observed, or None if no change is pending."""
 
     _next_state: QuorumState = "unknown"
 
     def look(self, state: QuorumState, now: int) -> bool:
-        """Take in the state as it is now; whether the one that users see changed."""
+        """Record the current `state`, and return whether the debounced state changed."""
         if state == self.state:
             self.since = None
             return False
         if self.since is None or state != self._next_state:
             self._next_state, self.since = state, now
-        if now - self.since < self.hold:
+        if now - self.since < self.hold_ns:
             return False
         self.state, self.since = state, None
         return True
 
     @property
-    def next(self) -> int | None:
-        """When to look again if nothing changes before; None if there is no need."""
-        return None if self.since is None else self.since + self.hold
+    def deadline(self) -> int | None:
+        """The time at which the pending change takes effect, or None if no change is pending."""
+        return None if self.since is None else self.since + self.hold_ns
 
 
 class Quorum:
-    """The quorum view of one member, and the members that it expects."""
+    """Tracks the expected members and computes the quorum view."""
 
     def __init__(
         self,
@@ -91,9 +96,14 @@ class Quorum:
         remembered: Iterable[str],
         gone: Callable[[str], None],
     ) -> None:
-        """`remembered` are the members that an earlier run knew. They are expected too, until the
-        table has them, or for as long as failed members are listed. `gone` is called with a member
-        whose process has ended.
+        """Create the view.
+
+        Args:
+            expected: The configured members, if any.
+            remembered: Members known to a previous run. Each remains expected until it appears in
+                the table, or for at most `Timing.reap_after`.
+            gone: Called with the name of a member that is no longer expected because its process
+                has exited.
         """
         self._shared = shared
         self._reconnect = reconnect
@@ -106,22 +116,22 @@ class Quorum:
         self._remembered = dict.fromkeys(islice(remembered, MAX_MEMBERS))
         self._remember_for = timing.reap_after
         self._remember_until: int | None = None
-        self._gone = gone
-        self._look_again = timing.probe_interval
+        self._on_process_exited = gone
+        self._recheck_interval = timing.probe_interval
         self._silent_since: dict[str, int] = {}
-        """The expected members that have failed, each with the beginning of its suspicion."""
+        """For each expected member that has failed, the time at which its suspicion began."""
         self._known = {self._membership.me.name: None}
         self._remembered.pop(self._membership.me.name, None)
-        self._steady = Steady(STABLE_AFTER)
+        self._debounced = Steady(STABLE_AFTER_NS)
 
     @property
     def view(self) -> QuorumView:
-        """The state that held for long enough, with the current counts."""
-        state = self._steady.state if self._membership.me.state is not State.LEFT else "unknown"
+        """The debounced state, together with the current counts."""
+        state = self._debounced.state if self._membership.me.state is not State.LEFT else "unknown"
         return QuorumView(state, *self._count(), self._missing())
 
     def member_changed(self, member: Member) -> None:
-        """Users get an event about this member: update the expected members."""
+        """Update the expected members after a membership event about `member`."""
         self._work.add("quorum")
         self._remembered.pop(member.name, None)
         self._silent_since.pop(member.name, None)
@@ -134,28 +144,30 @@ class Quorum:
             self._known[member.name] = None
 
     def renamed(self) -> None:
-        """This member has another name; the former one was forgotten."""
+        """Expect the local member under its new name. The previous name is already removed."""
         name = self._membership.me.name
         self._remembered.pop(name, None)
         self._known[name] = None
         self._work.add("quorum")
 
     def look(self, now: int) -> None:
-        """Count the members, and tell users if the view changed."""
+        """Recount the members, and emit `QuorumChanged` if the debounced state changed."""
         if self._remembered and self._remember_until is None:
             self._remember_until = now + self._remember_for
             self._timers.set("quorum, remembered", self._remember_until, self._forget_remembered)
         if self._silent_since and self._expected is None:
-            self._drop_ended(now)
-        if self._steady.look(self._current(), now):
+            self._drop_exited(now)
+        if self._debounced.look(self._current(), now):
             self._outbox.effects.append(QuorumChanged(self.view))
-        if self._steady.next is None:
+        if self._debounced.deadline is None:
             self._timers.stop("quorum")
         else:
-            self._timers.set("quorum", self._steady.next, self.look)
+            self._timers.set("quorum", self._debounced.deadline, self.look)
 
     def expects(self, name: str) -> bool:
-        """Whether this member is expected because this run or an earlier one knew it."""
+        """Return whether `name` is expected because the current or a previous run knew the
+        member.
+        """
         return name in self._known or name in self._remembered
 
     def forget(self, name: str) -> None:
@@ -164,30 +176,33 @@ class Quorum:
         self._silent_since.pop(name, None)
         self._work.add("quorum")
 
-    def _drop_ended(self, now: int) -> None:
-        """Stop expecting the members whose processes have ended: their hosts refuse, and more than
-        half of the expected members have answered since.
+    def _drop_exited(self, now: int) -> None:
+        """Stop expecting failed members whose processes have exited.
+
+        This requires a port unreachable report, and responses from a majority of the expected
+        members since the suspicion began.
         """
-        silent = sorted((since, name) for name, since in self._silent_since.items())
-        ended = [(since, name) for since, name in silent if self._is_refused(name)]
+        unresponsive = sorted((since, name) for name, since in self._silent_since.items())
+        exited = [(since, name) for since, name in unresponsive if self._is_refused(name)]
         latest = self._membership.rtt.latest
-        answers = sorted([latest[name] for name in self.known_names() if name in latest])
-        for since, name in ended:
-            answered = 1 + len(answers) - bisect_right(answers, since)
-            if 2 * answered <= len(self._known) + len(self._remembered):
-                # Even fewer have answered since the next one fell silent. Later there may be more.
-                self._timers.set("quorum, ended", now + self._look_again, self.look)
+        response_times = sorted([latest[name] for name in self.known_names() if name in latest])
+        for since, name in exited:
+            responders = 1 + len(response_times) - bisect_right(response_times, since)
+            if 2 * responders <= len(self._known) + len(self._remembered):
+                # The remaining members failed later, so they have even fewer responders. More
+                # responses may arrive before the next check.
+                self._timers.set("quorum, ended", now + self._recheck_interval, self.look)
                 break
             self._known.pop(name, None)
             del self._silent_since[name]
-            self._gone(name)
+            self._on_process_exited(name)
 
     def _is_refused(self, name: str) -> bool:
         claim = self._membership.get(name)
         return claim is not None and claim.refused
 
     def known_names(self) -> set[str]:
-        """The names of the members that are expected without a configuration."""
+        """Return the names of the members that are expected by default."""
         return self._known.keys() | self._remembered.keys()
 
     def _forget_remembered(self, now: int) -> None:
@@ -197,11 +212,12 @@ class Quorum:
     def _current(self) -> QuorumState:
         present, expected = self._count()
         if self._shared.is_refused or (self._expected is None and not self._reconnect.has_met_all):
-            return "unknown"  # there are other members, and none was reached yet
+            # The cluster has more members, but none has admitted this member yet.
+            return "unknown"
         return "majority" if 2 * present > expected else "minority"
 
     def _count(self) -> tuple[int, int]:
-        """The numbers of present and of expected members."""
+        """Return the number of present members and the number of expected members."""
         others = self._membership.others()
         match self._expected:
             case None:
@@ -214,8 +230,10 @@ class Quorum:
                 return present, len(names)
 
     def _missing(self) -> tuple[str, ...]:
-        """The names of the expected members that are not present. When a number is expected, these
-        are the ones that were known here: perhaps fewer than are missing, perhaps more.
+        """Return the names of the expected members that are not present.
+
+        If only a count is configured, the names come from the known members, so the length of the
+        result may differ from the shortfall.
         """
         names = self._expected
         if names is None or isinstance(names, int):
@@ -224,7 +242,10 @@ class Quorum:
         return tuple(sorted({*names} - present - {self._membership.me.name}))
 
     def check(self) -> None:
-        assert len(self._known) <= MAX_MEMBERS, "too many members are expected"
-        waits = self._steady.next is not None
-        gone = self._membership.me.state is State.LEFT  # then no timer is needed
-        assert gone or waits == ("quorum" in self._timers), "the view and its timer are out of step"
+        assert len(self._known) <= MAX_MEMBERS, "too many expected members"
+        is_pending = self._debounced.deadline is not None
+        # A member that has left needs no timer.
+        has_left = self._membership.me.state is State.LEFT
+        assert has_left or is_pending == ("quorum" in self._timers), (
+            "the debounce timer does not match the view"
+        )

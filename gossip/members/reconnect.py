@@ -1,12 +1,13 @@
-"""Reconnect: calls failed members, and join addresses at which no member is known.
+"""Joining and reconnecting: sends join requests to seed addresses and to failed members.
 
-A call is sealed with the secret alone, and anybody can repeat it. So nobody is listed for a call:
-the answer says who is there, and the caller introduces itself to that member, in their pair.
+The first join request is encrypted only with the cluster secret, so an eavesdropper can replay it.
+The receiver therefore does not add the sender to its table, and merely identifies itself. The
+sender then introduces itself with a second `Join`, encrypted with the pairwise session key.
 
-This heals partitions: a failed member that runs after all learns from the answer that it is taken
-for failed, and refutes. Join addresses are called for as long as this member runs, though rarely:
-two parts of a cluster that started while they could not reach each other know no failed member to
-call.
+Reconnecting heals partitions. A member that was declared failed but is still running learns about
+its failure from the exchange, and refutes. Join addresses are retried at a low rate for the
+lifetime of the member, because two halves of a cluster that started during a partition have no
+failed members to reconnect to.
 """
 
 from __future__ import annotations
@@ -26,45 +27,48 @@ from coterie.gossip.wire.version_1 import Version1
 
 from .membership import MAX_MEMBERS
 
-CALLS = 8
-"""The most join addresses that are called at once while we know no other member."""
+MAX_JOIN_FANOUT = 8
+"""Maximum number of addresses contacted in each round of the initial join."""
 
-JOINS_MAX = 2 * MAX_MEMBERS
-"""The most join addresses that are called again and again: twice as many as an earlier run can have
-known members. Further ones are called once."""
+MAX_JOIN_ADDRESSES = 2 * MAX_MEMBERS
+"""Maximum number of join addresses that are retried: twice the number of members that a previous
+run can have persisted. Additional addresses are contacted only once.
+"""
 
-VERSION_1_ROUNDS = 5
-"""One round of calls in so many is made in version 1 of the protocol too."""
+VERSION_1_JOIN_PERIOD = 5
+"""Every Nth join round also sends requests in version 1 of the protocol."""
 
 CALLS_MAX = 256
-"""The most unanswered calls that are remembered; the oldest is forgotten beyond that."""
+"""Maximum number of pending join requests. The oldest is evicted first."""
 
-ASK_OTHERS = 4
-"""One call to a failed member in so many comes with a question to another member."""
+STATUS_REQUEST_PERIOD = 4
+"""On average, every Nth reconnect attempt also asks a peer whether the failed member has left."""
 
-ASKED_ABOUT = 8
-"""The most absent members that another one is asked about at a time."""
+MAX_STATUS_REQUESTS = 8
+"""Maximum number of absent members whose status is requested in each reconnect interval."""
 
 SILENT_AFTER = 10 * SECOND
-"""The silence after which nobody is taken to be at a join address: longer than members that start
-together take to meet."""
+"""How long to wait for a response before assuming that no member is at a join address. This exceeds
+the time that members need to find each other when they start simultaneously.
+"""
 
-CALLERS = 8
-"""The members of a cluster that make a call in each interval, on average. Fewer callers heal
-partitions later; if every member of a large cluster called, a dead address would be flooded."""
+RECONNECTS_PER_INTERVAL = 8
+"""Average number of members, cluster-wide, that attempt a reconnect in each interval. A lower value
+heals partitions more slowly. Without a limit, a large cluster would flood a dead address.
+"""
 
 
 class CommonPorts(NamedTuple):
-    """The ports at which a machine takes the calls of others for an application."""
+    """The two well-known ports on which a host accepts join requests for an application."""
 
     usual: int
-    """That of join addresses without a port. Another cluster may have it."""
+    """The default port for join addresses. A different cluster may have bound this port."""
     own: int
-    """The one that other applications do not have."""
+    """The application port, which is specific to this application."""
 
 
 class Reconnect:
-    """Calls addresses with a `Join`, and introduces this member to those that answer."""
+    """Sends join requests and tracks the responses."""
 
     def __init__(
         self,
@@ -72,50 +76,57 @@ class Reconnect:
         version_1: Version1 | None = None,
         common_ports: CommonPorts | None = None,
     ) -> None:
-        """With `version_1`, members of that version are called too, now and then. With
-        `common_ports`, a join address at the usual port stands for both ports of its host.
+        """Create the component.
+
+        Args:
+            version_1: If given, join requests are occasionally also sent in protocol version 1.
+            common_ports: If given, a join request for the default port is also sent to the
+                application port of the same host.
         """
         self._shared = shared
         self._ports = common_ports
-        self._held: set[str] = set()
-        """The hosts at whose own port nobody else is."""
+        self._owned_hosts: set[str] = set()
+        """Hosts whose application port belongs to this member, so no peer can be found there."""
         self._unread: set[str] = set()
-        """Those at whose own port a process cannot read what we send."""
+        """Hosts where the process on the application port cannot decrypt our datagrams."""
         self._elsewhere: set[Address] = set()
-        """The join addresses whose usual port another cluster may have."""
+        """Join addresses whose default port may belong to a different cluster."""
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Reconnect)
         self._random = shared.random.stream("reconnect")
         self._outbox = shared.outbox
         self._joins: dict[Address, str] = {}
-        """The addresses to call, each with the member that it was remembered for. An address that
-        we were told to join is for any member there.
+        """The join addresses. An address persisted by a previous run maps to the member's name. A
+        configured address maps to the empty string, which matches any member.
         """
         self._awaited: dict[Address, int] = {}
-        """Those that have not answered, each with the end of the wait for it."""
-        self._answer_by = 0
+        """The deadline of each join address that has not responded yet."""
+        self._response_deadline = 0
         self._answers: dict[Address, str] = {}
         self._calls: OrderedDict[int, Address] = OrderedDict()
         self._nonces: OrderedDict[tuple[bytes, int], Address] = OrderedDict()
-        """The addresses of the latest calls, by nonce and port: the own port, or 0 for others."""
-        self._call = self._random.getrandbits(32)
+        """Destinations of recent join requests, keyed by nonce and port. The port is 0 except for
+        the copy sent to the application port.
+        """
+        self._request_id = self._random.getrandbits(32)
         self._rounds = -1
         self._version_1 = version_1
         self.latest_answer: tuple[str, Address | None] = ("", None)
-        """The member that answered a call last, and the address that was called."""
+        """The member that last responded to a join request, and the destination of the request."""
 
     def start(self, now: int) -> None:
-        """Schedule the next call, at a random moment around one interval from now."""
-        pause = self._timing.reconnect_interval
-        at = now + pause // 2 + self._random.randrange(pause)
-        self._timers.set("reconnect", at, self._call_missing)
+        """Schedule the next reconnect attempt, after 0.5 to 1.5 reconnect intervals."""
+        interval = self._timing.reconnect_interval
+        due = now + interval // 2 + self._random.randrange(interval)
+        self._timers.set("reconnect", due, self._call_missing)
 
     def join(
         self, recipients: Iterable[Recipient], now: int, gone: Collection[Address] = ()
     ) -> None:
-        """Call these addresses, every second while we know no other member and rarely after that;
-        stop calling those that are `gone`.
+        """Add `recipients` to the join addresses, and remove the addresses in `gone`.
+
+        Join addresses are retried every second until a peer is known, and rarely afterwards.
         """
         for address in gone:
             for known in (self._answers, self._joins, self._awaited):
@@ -125,68 +136,81 @@ class Reconnect:
             if address == self._membership.me.address:
                 continue
             if address in self._joins and self._joins[address] in ("", name):
-                continue  # it is called already, for this member or for any
-            full = len(self._joins) >= JOINS_MAX and address not in self._joins
+                # An existing entry already covers this recipient.
+                continue
+            full = len(self._joins) >= MAX_JOIN_ADDRESSES and address not in self._joins
             if not full:
                 self._joins[address] = name
                 self._awaited.setdefault(address, now + SILENT_AFTER)
-            self._answer_by = now + SECOND
+            self._response_deadline = now + SECOND
             if full or self._membership.others():
                 self.call(recipient)
-        self._call_joins(now)
+        self._send_join_round(now)
 
     @property
     def joined(self) -> bool:
-        """Whether we ever knew another member, or have no address to call."""
+        """Whether the table lists any peer, or there are no join addresses."""
         return not self._joins or len(self._membership.claims()) > 1
 
     def awaited(self, now: int) -> list[Address]:
-        """The join addresses at which a member may be that has not answered yet. Once one has
-        answered or was silent for long, it is never waited for again.
+        """Return the join addresses from which a response is still expected.
+
+        An address that has responded or timed out is never awaited again.
         """
         self._awaited = {
             address: until
             for address, until in self._awaited.items()
             if now < until
             and address not in self._answers
-            and not (address in self._elsewhere and address.host in self._held)
+            and not (address in self._elsewhere and address.host in self._owned_hosts)
             and not self._is_known(address)
             and self._membership.get(self._joins[address]) is None
         }
         return [*self._awaited]
 
     def expect_none_at(self, host: str, but: Collection[Address]) -> None:
-        """Wait for no address of this host `but` these."""
+        """Stop waiting for responses from `host`, except from the addresses in `but`."""
         self._awaited = {
-            at: until for at, until in self._awaited.items() if at.host != host or at in but
+            address: until
+            for address, until in self._awaited.items()
+            if address.host != host or address in but
         }
 
     def hold(self, host: str) -> None:
-        """We have the own port of this host: only the usual one may lead to others."""
-        self._held.add(host)
+        """Record that this member owns the application port of `host`.
+
+        Peers on the host can then be found only through the default port.
+        """
+        self._owned_hosts.add(host)
 
     def silent(self, addresses: Iterable[Address]) -> list[Address]:
-        """Those of these addresses at which no member has answered that runs."""
+        """Return the `addresses` from which no live member has responded."""
         others = self._membership.others()
         running = {claim.address for claim in (self._membership.me, *others)}
-        running |= {self._membership.second_addresses.get(at, at) for at in running}
+        running |= {self._membership.second_addresses.get(address, address) for address in running}
         names = {claim.name for claim in others}
-        return [at for at in addresses if at not in running and self._answers.get(at) not in names]
+        return [
+            address
+            for address in addresses
+            if address not in running and self._answers.get(address) not in names
+        ]
 
     @property
     def has_met_all(self) -> bool:
-        """Whether a member that is not listed does not run, as far as is known."""
+        """Whether every running member can be assumed to be in the table."""
         return self.joined and self._shared.readiness.ready
 
-    def has_called(self, call: int) -> bool:
-        """Whether this is the number of a call of ours that was not answered yet."""
-        return call in self._calls
+    def has_called(self, request_id: int) -> bool:
+        """Return whether `request_id` identifies a pending join request."""
+        return request_id in self._calls
 
-    def answered(self, call: int, name: str, now: int) -> None:
-        """A member answered this call. Remember that it is behind the address that was called: its
-        record and its datagrams may have another one.
+    def answered(self, request_id: int, name: str, now: int) -> None:
+        """Record that member `name` responded to the join request `request_id`.
+
+        The member is associated with the destination of the request, which may differ from both its
+        advertised address and its source address.
         """
-        address = self._calls.pop(call, None)
+        address = self._calls.pop(request_id, None)
         self.latest_answer = (name, address)
         if address is not None:
             self._membership.rtt.latest[name] = now
@@ -194,116 +218,130 @@ class Reconnect:
             self._answers[address] = name
 
     def expecting(self, now: int) -> bool:
-        """Whether answers to the latest join calls may still arrive."""
-        return now < self._answer_by
+        """Return whether responses from recently added join addresses may still be in flight."""
+        return now < self._response_deadline
 
     def call(self, to: Destination, *, again: bool = False) -> bytes:
-        """Call a member, perhaps `again`: ask who is there. Returns the datagram."""
-        self._call += 1
-        self._calls[self._call] = to.address
+        """Send a join request to `to`, and return the datagram. `again` marks a retry."""
+        self._request_id += 1
+        self._calls[self._request_id] = to.address
         if len(self._calls) > CALLS_MAX:
             self._calls.popitem(last=False)
-        join = encode_join(encode_claim(self._membership.me), self._call)
+        join = encode_join(encode_claim(self._membership.me), self._request_id)
         datagram = self._outbox.call(to, join)
         if again:
             self._outbox.effects[-1] = CallAgain(datagram, to.address)
         nonce = nonce_of(datagram)
         self._nonces[nonce, 0] = to.address
         if self._ports is not None and self._has_two_ports(to.address):
-            own = to.address._replace(port=self._ports.own)
+            app_address = to.address._replace(port=self._ports.own)
             kind = CallAgain if again else Transmit
-            self._outbox.effects.append(kind(datagram, own))
-            self._nonces[nonce, own.port] = own
+            self._outbox.effects.append(kind(datagram, app_address))
+            self._nonces[nonce, app_address.port] = app_address
         while len(self._nonces) > CALLS_MAX:
             self._nonces.popitem(last=False)
         return datagram
 
     def introduce(self, to: Destination) -> None:
-        """Say to a member that has answered a call who we are, and ask for its table."""
+        """Send the local claim to a member that has responded, and request its table."""
         self._outbox.send(to, encode_join(encode_claim(self._membership.me), 0))
 
     def _has_two_ports(self, address: Address) -> bool:
-        """Whether an address is called at the own port of its host too."""
-        is_usual = self._ports is not None and address.port == self._ports.usual
-        return is_usual and self._joins.get(address) == "" and address.host not in self._held
+        """Return whether join requests for `address` also go to its host's application port."""
+        is_default_port = self._ports is not None and address.port == self._ports.usual
+        return (
+            is_default_port
+            and self._joins.get(address) == ""
+            and address.host not in self._owned_hosts
+        )
 
     def is_remembered(self, address: Address) -> bool:
-        """Whether nobody told us to join this address: it is that of a member of an earlier run."""
+        """Return whether `address` was persisted by a previous run instead of being configured."""
         return bool(self._joins.get(address))
 
     def called(self, nonce: bytes, source: Address) -> Address | None:
-        """The address that was called with the datagram of this nonce, which `source` cannot read:
-        once for each port.
-        """
-        own = self._nonces.pop((nonce, source.port), None)
-        if own is not None:
-            self._unread.add(own.host)
-        return own or self._nonces.pop((nonce, 0), None)
+        """Return the destination of the join request that `source` failed to decrypt.
 
-    def is_elsewhere(self, called: Address) -> bool:
-        """Whether a process that cannot read a call to this address may be of another cluster. Ours
-        has another port there, and may answer at that.
+        The request is identified by `nonce`, and matches at most once per port. Return None if
+        there is no match.
         """
-        if self._ports is None or called.port != self._ports.usual or called not in self._joins:
+        app_address = self._nonces.pop((nonce, source.port), None)
+        if app_address is not None:
+            self._unread.add(app_address.host)
+        return app_address or self._nonces.pop((nonce, 0), None)
+
+    def is_elsewhere(self, address: Address) -> bool:
+        """Record and return whether a decryption failure at `address` may mean a different cluster.
+
+        In this case, a member of the local cluster may still respond on the application port.
+        """
+        if self._ports is None or address.port != self._ports.usual or address not in self._joins:
             return False
-        self._elsewhere.add(called)
+        self._elsewhere.add(address)
         return True
 
-    def is_silent(self, called: Address, now: int) -> bool:
-        """Whether nobody has answered for long at the own port of this join address."""
-        heard = called.host in self._held | self._unread or called in self._answers
-        return not heard and not self._is_known(called) and called not in self.awaited(now)
+    def is_silent(self, address: Address, now: int) -> bool:
+        """Return whether the application port of the join `address` has timed out."""
+        has_responded = address.host in self._owned_hosts | self._unread or address in self._answers
+        return (
+            not has_responded and not self._is_known(address) and address not in self.awaited(now)
+        )
 
-    def _call_joins(self, now: int) -> None:
+    def _send_join_round(self, now: int) -> None:
         joins = [*self._joins]
         if self._membership.others():
             joins = [] if self._shared.readiness.ready else self.awaited(now)
         if not joins:
             return
         self._rounds += 1
-        calls: list[Address] = []
-        for is_given in (True, False):  # those that an earlier run knew may be out of date
-            some = [address for address in joins if (self._joins[address] == "") is is_given]
-            calls += self._random.sample(some, min(CALLS - len(calls), len(some)))
-        for address in calls:
+        targets: list[Address] = []
+        # Configured addresses come first, because persisted addresses may be stale.
+        for is_configured in (True, False):
+            candidates = [
+                address for address in joins if (self._joins[address] == "") is is_configured
+            ]
+            targets += self._random.sample(
+                candidates, min(MAX_JOIN_FANOUT - len(targets), len(candidates))
+            )
+        for address in targets:
             to = Recipient(address, self._joins[address])
             self.call(to, again=not self.expecting(now))
-            if self._version_1 is not None and self._rounds % VERSION_1_ROUNDS == 0:
-                knock = self._version_1.join(self._membership.me.address)
-                self._outbox.effects.append(transmit((knock, address)))
-        self._timers.set("join", now + SECOND, self._call_joins)
+            if self._version_1 is not None and self._rounds % VERSION_1_JOIN_PERIOD == 0:
+                legacy_join = self._version_1.join(self._membership.me.address)
+                self._outbox.effects.append(transmit((legacy_join, address)))
+        self._timers.set("join", now + SECOND, self._send_join_round)
 
     def _call_missing(self, now: int) -> None:
         self.start(now)
         failed = self._membership.failed()
         unknown = [address for address in self._joins if not self._is_known(address)]
         others = self._membership.others()
-        if failed and self._is_drawn():
+        if failed and self._should_reconnect():
             missing = self._random.choice(failed)
             self._shared.listener.has_called(self.call(missing), missing)
-            if others and not self._random.randrange(ASK_OTHERS):
-                # It may have left, and we missed that: the hashes of tables leave out members that
-                # do not run. A member that knows better answers with its claim.
+            if others and not self._random.randrange(STATUS_REQUEST_PERIOD):
+                # The member may have left without this member noticing, because table hashes cover
+                # only live members. A peer with a newer claim responds with the claim.
                 request = ProbeRequest(NOT_TO_BE_DONE, missing.name, missing.epoch)
                 self._outbox.send_message(self._random.choice(others), request)
         if others and (absent := self._membership.absent()):
-            # Members that this one knew before it restarted may have left meanwhile.
-            knows = self._random.choice(others)
-            for claim in self._random.sample(absent, min(ASKED_ABOUT, len(absent))):
+            # Members known before a restart may have left during the downtime.
+            informant = self._random.choice(others)
+            for claim in self._random.sample(absent, min(MAX_STATUS_REQUESTS, len(absent))):
                 request = ProbeRequest(NOT_TO_BE_DONE, claim.name, claim.epoch)
-                self._outbox.send_message(knows, request)
-        if unknown and others and self._is_drawn():
+                self._outbox.send_message(informant, request)
+        if unknown and others and self._should_reconnect():
             address = self._random.choice(unknown)
             self.call(Recipient(address, self._joins[address]), again=True)
         if "join" not in self._timers:
-            self._call_joins(now)
+            self._send_join_round(now)
 
-    def _is_drawn(self) -> bool:
-        """Whether this member is one of the `CALLERS` of this interval, by chance."""
-        return self._random.random() * len(self._membership) < CALLERS
+    def _should_reconnect(self) -> bool:
+        """Decide at random whether this member attempts a reconnect in the current interval."""
+        return self._random.random() * len(self._membership) < RECONNECTS_PER_INTERVAL
 
     def _is_known(self, address: Address) -> bool:
-        """Whether a member is at this address, or was there until it failed."""
+        """Return whether `address` belongs to a live or failed member."""
         if address in self._membership.addresses():
             return True
         member = self._membership.get(self._answers.get(address, ""))

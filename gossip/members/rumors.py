@@ -1,8 +1,9 @@
-"""News about members, which rides on every datagram that leaves (piggybacking).
+"""The queue of membership updates, which are piggybacked on outgoing datagrams.
 
-A rumor is one encoded claim about one member. A newer claim about that member replaces it, so an
-accusation and its refutation never travel together. Accusations of one suspect by several members
-travel side by side. The least-sent rumors go first, and each is sent a limited number of times.
+A rumor is an encoded claim about a member. A newer claim replaces all queued rumors about the same
+member, so an accusation is never sent together with its refutation. Accusations of the same suspect
+by different accusers are queued separately. Rumors with the fewest transmissions are sent first,
+and each rumor is sent a limited number of times.
 
 Reference: SWIM, section 4.1 (infection-style dissemination).
 """
@@ -15,65 +16,70 @@ from sortedcontainers import SortedDict
 
 from coterie.gossip.hooks import Work
 
-LOOKED_AT = 64
-"""The most rumors that are tried for one datagram, the least-sent first."""
+MAX_SCANNED_RUMORS = 64
+"""Maximum number of queued rumors that are considered for each datagram."""
 
 
 class Rumors:
-    """The claims to pass on: one about each member, or one by each accuser of a suspect."""
+    """A transmit-limited queue that holds a claim per member, or per accuser of a suspect."""
 
     def __init__(self, work: Work) -> None:
         self._work = work
         self.waiting: SortedDict[tuple[int, int], tuple[str, str, bytes]] = SortedDict()
-        """The subject, the accuser and the encoded claim of each rumor, by how often it was sent,
-        then by arrival."""
-        self._places: dict[str, dict[str, tuple[int, int]]] = {}
-        """The key of each rumor in `waiting`, by subject and accuser."""
+        """The subject, accuser and encoded claim of each rumor, sorted by transmit count and then
+        by insertion order.
+        """
+        self._queue_keys: dict[str, dict[str, tuple[int, int]]] = {}
+        """The key of each rumor in the queue, by subject and accuser."""
         self._sequence = 0
 
     def __len__(self) -> int:
         return len(self.waiting)
 
     def spread(self, name: str, claim: bytes) -> None:
-        """Pass on this claim about `name`, instead of all older ones."""
+        """Queue `claim`, replacing all previous rumors about member `name`."""
         self.drop(name)
-        self._put(0, name, "", claim)
+        self._enqueue(0, name, "", claim)
         self._work.add("news")
 
     def drop(self, name: str) -> None:
-        """Pass on nothing more about `name`."""
-        for place in self._places.pop(name, {}).values():
-            del self.waiting[place]
+        """Remove all rumors about member `name`."""
+        for key in self._queue_keys.pop(name, {}).values():
+            del self.waiting[key]
 
     def add(self, name: str, accuser: str, claim: bytes) -> None:
-        """Pass on an accusation of `name` by a further accuser, beside the others."""
-        place = self._places.get(name, {}).pop(accuser, None)
-        if place is not None:
-            del self.waiting[place]
-        self._put(0, name, accuser, claim)
+        """Queue an accusation of `name`, replacing only a previous rumor from the same
+        `accuser`.
+        """
+        key = self._queue_keys.get(name, {}).pop(accuser, None)
+        if key is not None:
+            del self.waiting[key]
+        self._enqueue(0, name, accuser, claim)
         self._work.add("news")
 
-    def take(self, room: int, limit: int) -> list[bytes]:
-        """Take claims that fit into `room` bytes, the least-sent first. A claim that was taken
-        `limit` times is dropped.
+    def take(self, capacity: int, limit: int) -> list[bytes]:
+        """Return claims of up to `capacity` bytes in total, and count them as transmitted.
+
+        A claim is removed from the queue after `limit` transmissions.
         """
         taken: list[tuple[int, str, str, bytes]] = []
-        for place in islice(self.waiting, LOOKED_AT):
-            name, accuser, claim = self.waiting[place]
-            if len(claim) > room:
-                continue  # a large claim must not hold up the smaller ones behind it
-            room -= len(claim)
-            taken.append((place[0] + 1, name, accuser, claim))
-        for sent, name, accuser, claim in taken:
-            places = self._places[name]
-            del self.waiting[places.pop(accuser)]
-            if sent < limit:
-                self._put(sent, name, accuser, claim)
-            elif not places:
-                del self._places[name]
+        for key in islice(self.waiting, MAX_SCANNED_RUMORS):
+            name, accuser, claim = self.waiting[key]
+            if len(claim) > capacity:
+                # A large claim must not block the smaller claims behind it.
+                continue
+            capacity -= len(claim)
+            taken.append((key[0] + 1, name, accuser, claim))
+        for transmits, name, accuser, claim in taken:
+            keys = self._queue_keys[name]
+            del self.waiting[keys.pop(accuser)]
+            if transmits < limit:
+                self._enqueue(transmits, name, accuser, claim)
+            elif not keys:
+                del self._queue_keys[name]
         return [claim for *_, claim in taken]
 
-    def _put(self, sent: int, name: str, accuser: str, claim: bytes) -> None:
+    def _enqueue(self, transmits: int, name: str, accuser: str, claim: bytes) -> None:
         self._sequence += 1
-        self._places.setdefault(name, {})[accuser] = (sent, self._sequence)
-        self.waiting[sent, self._sequence] = (name, accuser, claim)
+        self._queue_keys.setdefault(name, {})[accuser] = (transmits, self._sequence)
+        self.waiting[transmits, self._sequence] = (name, accuser, claim)

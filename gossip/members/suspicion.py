@@ -1,14 +1,14 @@
-"""Suspicions: the accusers of each suspect, its time to refute, and how each suspicion ended.
+"""Suspicions: the accusers and timeout of each suspect, and a history of the outcomes.
 
-The more members accuse a suspect, the less time it has (`Suspicion.deadline`). That time depends on
-the accusers and on the size of the cluster, so it is computed again when the timer fires. It starts
-anew if the silence may be our own: this process stood still, or it is behind with its work and the
-refutation may lie unread in its socket. The latest cases are kept, so that users can ask why a
+Each additional accuser shortens the suspicion timeout (see `Suspicion.deadline`). The timeout also
+depends on the cluster size, so it is recomputed when the timer fires. The timeout restarts if the
+local process was paused or is lagging, because the refutation may be waiting unread in the socket
+buffer. Recent suspicions are retained as `Case` records, so that applications can find out why a
 member was suspected.
 
-Reference: "Lifeguard" (2018), section IV.B (dynamic suspicion time-outs). Two rules are ours: a
-witness, which probed a member for another and got no answer, is an accuser at once; and refusals by
-the suspect's host shorten the time.
+Reference: "Lifeguard" (2018), section IV.B (dynamic suspicion timeouts). coterie adds two rules. A
+witness, which is a relay whose indirect probe went unanswered, immediately counts as an accuser.
+And ICMP port unreachable errors from the suspect's host shorten the timeout.
 """
 
 from __future__ import annotations
@@ -24,33 +24,35 @@ from coterie.gossip.timers import TimerScope
 from coterie.gossip.timing import Timing
 
 CASES_MAX = 256
-"""The most ended cases that are kept; the oldest is dropped beyond that."""
+"""Maximum number of closed suspicions in the history. The oldest is evicted first."""
 
 _OUTCOMES = dict(zip(State, ("refuted", "refuted", "failed", "left"), strict=True))
-"""How a suspicion ended, by the state in the next claim. A new suspicion means that the member had
-refuted in between."""
+"""The outcome of a suspicion, by the state of the claim that ends it. A newer suspect claim implies
+that the member refuted in between.
+"""
 
 
 class Suspicion:
-    """The suspicion of one member in one incarnation."""
+    """An open suspicion of a member in a particular incarnation."""
 
     def __init__(self, claim: Claim, began: int, rtt: float | None, health: int) -> None:
-        """`rtt` and `health` are the round trip and our own health at that time, for the `Case`."""
+        """Start a suspicion. `rtt` and the local `health` score are recorded for the `Case`."""
         self.incarnation = claim.incarnation
         self.began = began
         self.rtt = rtt
         self.health = health
-        self.is_over = False
-        """Whether the system of our machine has said that the suspect's process ended."""
-        self.verdict: Claim | None = None
-        """The latest claim that the suspect has failed, by a member that is not believed alone."""
+        self.process_exited = False
+        """Whether the operating system has reported that the suspect's process exited."""
+        self.failure_claim: Claim | None = None
+        """The latest failure claim about the suspect, which takes effect once corroborated."""
         self.accusers: dict[str, Claim] = {}
-        """The accusations, by accuser."""
+        """The accusation from each accuser."""
         self.add_accusation(claim)
 
     def add_accusation(self, claim: Claim) -> bool:
-        """Add an accusation. False if it is not new: the same accuser, and no refusal that we did
-        not know of.
+        """Add an accusation, and return whether it is new.
+
+        A repeated accusation is new only if it adds a port unreachable report.
         """
         known = self.accusers.get(claim.accuser)
         if known is not None and known.refused >= claim.refused:
@@ -60,80 +62,86 @@ class Suspicion:
 
     @property
     def refusals(self) -> int:
-        """The number of accusers whose probes the suspect's host refused."""
+        """The number of accusers that received a port unreachable error."""
         return sum(claim.refused for claim in self.accusers.values())
 
     def refused(self, accuser: str) -> bool:
-        """Whether the suspect's host refused the probe of this accuser."""
+        """Return whether `accuser` received a port unreachable error."""
         claim = self.accusers.get(accuser)
         return claim is not None and claim.refused
 
     def deadline(self, timing: Timing, members: int, suspects: int = 1) -> int:
-        """When the suspect fails unless it refutes, in a cluster of `members`, of which `suspects`
-        are suspected, itself included in both.
+        """Return the time at which the suspect is declared failed unless it refutes.
+
+        `members` is the cluster size and `suspects` is the number of open suspicions. Both counts
+        include this suspect.
         """
-        needed = max(2, min(timing.refusals, members - 1))  # one refusal is never enough
+        # A single port unreachable report is never sufficient.
+        needed = max(2, min(timing.refusals, members - 1))
         if timing.refusals and self.refusals >= needed:
             return self.began
         return self.began + timing.suspicion_timeout(members, len(self.accusers), suspects)
 
     def corroborates(self, accuser: str, timing: Timing, members: int) -> bool:
-        """Whether a verdict by `accuser` counts: with it, enough members accuse the suspect."""
+        """Return whether there are enough accusers to accept a failure claim from `accuser`."""
         accusers = dict.fromkeys([*self.accusers, accuser])
         return len(accusers) >= min(timing.verdicts, members - 1)
 
 
 class Case(NamedTuple):
-    """One suspicion of one member, as users see it."""
+    """A record of a current or past suspicion, as returned by `Peer.why`."""
 
     name: str
     incarnation: int
     began: int
-    """In nanoseconds of this member's monotonic clock."""
+    """When the suspicion began, in nanoseconds on the local monotonic clock."""
     ended: int | None
-    """None while it is open."""
+    """When the suspicion ended, or None if it is still open."""
     outcome: str
-    """`open`, or what ended it: `refuted`, `failed`, `left`, or `restarted`."""
+    """One of `open`, `refuted`, `failed`, `left` and `restarted`."""
     accusers: tuple[tuple[str, bool], ...]
-    """The accusers in the order in which we heard of them, each with whether the member's host
-    refused its probe."""
+    """The accusers in order of arrival. Each name is paired with a flag that is true if the
+    accuser's probe triggered an ICMP port unreachable error.
+    """
     verdict: str
-    """The member that declared it failed or made it leave; empty if none did."""
+    """The member that declared the suspect failed or forced it to leave, or an empty string."""
     rtt: float | None
-    """The smoothed round trip from here when the suspicion began, in seconds; None if never
-    measured."""
+    """The smoothed round-trip time to the suspect when the suspicion began, in seconds, or None if
+    it was never measured.
+    """
     health: int
-    """The health score of this member when the suspicion began; 0 is well."""
+    """The local health score when the suspicion began. 0 means healthy."""
 
 
-class History:
-    """The latest cases that ended."""
+class CaseHistory:
+    """A bounded history of closed suspicions."""
 
     def __init__(self) -> None:
         self._cases: deque[Case] = deque(maxlen=CASES_MAX)
 
-    def add(self, name: str, suspicion: Suspicion, now: int, outcome: str, verdict: str) -> None:
-        """Keep the case of a suspicion that ended."""
+    def add(
+        self, name: str, suspicion: Suspicion, now: int, outcome: str, declared_by: str
+    ) -> None:
         case = open_case(name, suspicion)
-        self._cases.append(case._replace(ended=now, outcome=outcome, verdict=verdict))
+        self._cases.append(case._replace(ended=now, outcome=outcome, verdict=declared_by))
 
-    def about(self, name: str) -> list[Case]:
-        """The ended cases of a member, the latest first."""
+    def for_member(self, name: str) -> list[Case]:
+        """Return the closed suspicions of member `name`, newest first."""
         return [case for case in reversed(self._cases) if case.name == name]
 
 
 def open_case(name: str, suspicion: Suspicion) -> Case:
-    """The case of a suspicion that has not ended."""
+    """Return the record of an open suspicion."""
     accusers = tuple((claim.accuser, claim.refused) for claim in suspicion.accusers.values())
-    verdict = suspicion.verdict.accuser if suspicion.verdict else ""
+    declared_by = suspicion.failure_claim.accuser if suspicion.failure_claim else ""
     return Case(
-        name, suspicion.incarnation, suspicion.began, None, "open", accusers, verdict,
+        name, suspicion.incarnation, suspicion.began, None, "open", accusers, declared_by,
         suspicion.rtt, suspicion.health,
     )  # fmt: skip
 
 
 class Suspicions:
-    """All suspicions of one member; calls `fail(name, now)` when the time of a suspect is up."""
+    """Tracks all open suspicions and their timers."""
 
     def __init__(
         self,
@@ -143,46 +151,53 @@ class Suspicions:
         *,
         members: Callable[[], int],
         others_alive: Callable[[], bool],
-        fail: Callable[[str, int], None],
-        opened: Callable[[int], None],
+        on_expired: Callable[[str, int], None],
+        on_opened: Callable[[int], None],
     ) -> None:
-        """`members()` is the size of the cluster, this member included. `others_alive()` tells
-        whether another member is alive, whose answer can show that we are not behind; `opened` is
-        called with the time when a suspicion begins.
+        """Start without any suspicions.
+
+        Args:
+            members: Returns the cluster size, including the local member.
+            others_alive: Returns whether any peer is alive. Only an ack from a peer can show that
+                the local member has stopped lagging.
+            on_expired: Called with the suspect's name and the time when a suspicion times out.
+            on_opened: Called with the time when a suspicion begins.
         """
         self._timing = timing
         self._timers = timers
         self._health = health
         self._members = members
         self._others_alive = others_alive
-        self._fail = fail
-        self._opened = opened
+        self._on_expired = on_expired
+        self._on_opened = on_opened
         self._open: dict[str, Suspicion] = {}
-        self._since = 0
-        """When the first of the open suspicions began, ended ones of the same row included."""
+        self._first_began = 0
+        """Start of the current period during which at least one suspicion was always open."""
         self.begun = 0
-        """The number of suspicions so far."""
+        """Total number of suspicions."""
         self.ended = dict.fromkeys((*_OUTCOMES.values(), "restarted"), 0)
-        """How many of them ended in which way."""
-        self._history = History()
+        """Number of closed suspicions, by outcome."""
+        self._history = CaseHistory()
 
     def __len__(self) -> int:
-        """The number of suspects."""
+        """Return the number of open suspicions."""
         return len(self._open)
 
     def get(self, name: str) -> Suspicion | None:
-        """The suspicion of a member, if it is suspected now."""
+        """Return the open suspicion of member `name`, if any."""
         return self._open.get(name)
 
     def cases(self, name: str) -> list[Case]:
-        """The cases of a member, the latest first."""
+        """Return the open and closed suspicions of member `name`, newest first."""
         suspicion = self._open.get(name)
         current = [open_case(name, suspicion)] if suspicion is not None else []
-        return current + self._history.about(name)
+        return current + self._history.for_member(name)
 
     def unconfirmed(self, me: str, now: int) -> str | None:
-        """A suspect for this member to probe next: suspected for an interval or longer, by too few
-        accusers to fail, and not by us (`me`). We missed how the suspicion ended elsewhere.
+        """Return a suspect that the local member `me` should probe next, if any.
+
+        A suspect qualifies after a full probe interval if it has too few accusers to be declared
+        failed and `me` is not among them. The local member has then probably missed the outcome.
         """
         for name, suspicion in self._open.items():
             old = now - suspicion.began >= self._timing.probe_interval
@@ -193,83 +208,91 @@ class Suspicions:
 
     def open(self, claim: Claim, rtt: float | None, now: int) -> None:
         if not self._open:
-            self._since = now
+            self._first_began = now
         self._open[claim.name] = Suspicion(claim, now, rtt, self._health.score)
         self.begun += 1
         unsuspected = self._members() - len(self._open)
-        # Where few members are left that could accuse, fewer accusers suffice for every suspect.
+        # When few potential accusers remain, every suspicion needs fewer confirmations, so all
+        # timers must be recomputed.
         for name in self._open if unsuspected <= self._timing.confirmations else (claim.name,):
             self._set_timer(name, now)
-        self._opened(now)
+        self._on_opened(now)
 
     def close(self, claim: Claim, now: int) -> None:
-        """End the suspicion of a member, if there is one: `claim` replaces the accusation."""
+        """Close any open suspicion of the member in `claim`, which supersedes the accusation."""
         suspicion = self._open.pop(claim.name, None)
         if suspicion is not None:
-            old = (*suspicion.accusers.values(),)[0].epoch < claim.epoch
-            outcome = "restarted" if old else _OUTCOMES[claim.state]
+            restarted = (*suspicion.accusers.values(),)[0].epoch < claim.epoch
+            outcome = "restarted" if restarted else _OUTCOMES[claim.state]
             self.ended[outcome] += 1
-            verdict = claim.accuser if outcome in ("failed", "left") else ""
-            self._history.add(claim.name, suspicion, now, outcome, verdict)
+            declared_by = claim.accuser if outcome in ("failed", "left") else ""
+            self._history.add(claim.name, suspicion, now, outcome, declared_by)
 
     def confirm(self, claim: Claim, now: int) -> bool:
-        """Add an accusation of a suspect; whether to pass it on, as it shortens the time."""
+        """Add a confirmation, and return whether it can shorten the timeout and is worth
+        gossiping.
+        """
         suspicion = self._open[claim.name]
         if not suspicion.add_accusation(claim):
             return False
         self._set_timer(claim.name, now)
         return len(suspicion.accusers) <= self._timing.confirmations + 1
 
-    def end(self, name: str, now: int) -> None:
-        """The process of a suspect has ended, so it cannot refute: wait only for witnesses, whose
-        word others need.
+    def mark_exited(self, name: str, now: int) -> None:
+        """Record that the process of suspect `name` has exited and therefore cannot refute.
+
+        The suspicion stays open just long enough to collect the accusations of witnesses, which
+        remote members need in order to accept the failure.
         """
         if name in self._open:
-            self._open[name].is_over = True
+            self._open[name].process_exited = True
             self._set_timer(name, now)
 
-    def add_verdict(self, claim: Claim) -> bool:
-        """A member declares a suspect failed; whether enough others accuse it for that to count."""
+    def add_failure_claim(self, claim: Claim) -> bool:
+        """Record a failure claim about a suspect, and return whether it is corroborated."""
         suspicion = self._open[claim.name]
-        suspicion.verdict = claim
+        suspicion.failure_claim = claim
         return suspicion.corroborates(claim.accuser, self._timing, self._members())
 
     def _set_timer(self, name: str, now: int) -> None:
-        """Set the time of a suspect by its present accusers."""
+        """Set the timer of suspect `name` according to the current accusers."""
         due = self._due(name, now)
-        self._timers.set(("member", name), due, partial(self._expired, name, due))
+        self._timers.set(("member", name), due, partial(self._on_timer, name, due))
 
     def _due(self, name: str, now: int) -> int:
         suspicion, members = self._open[name], self._members()
-        verdict = suspicion.verdict
-        if verdict and suspicion.corroborates(verdict.accuser, self._timing, members):
+        failure = suspicion.failure_claim
+        if failure and suspicion.corroborates(failure.accuser, self._timing, members):
             return now
         due = suspicion.deadline(self._timing, members, len(self._open))
-        if suspicion.is_over:
+        if suspicion.process_exited:
             due = min(due, suspicion.began + self._timing.gossip_interval)
         if members - len(self._open) == 1 and suspicion.refusals and self._timing.refusals:
-            # All others are suspected, so none of them can confirm this. But we are not cut off
-            # from a host that answers. Where many are gone, some are found a second later.
-            least = self._timing.suspicion_timeout(members, members)
-            own = suspicion.began + min(least, self._timing.probe_interval)
-            due = min(due, max(own, self._since + least))
+            # Every peer is a suspect, so no confirmation can arrive. However, the port unreachable
+            # error proves that the local member is not cut off from this host. In a mass failure,
+            # some suspects are detected later than the first, and each still gets a probe interval
+            # to refute.
+            min_timeout = self._timing.suspicion_timeout(members, members)
+            earliest = suspicion.began + min(min_timeout, self._timing.probe_interval)
+            due = min(due, max(earliest, self._first_began + min_timeout))
         return max(now, due)
 
-    def _expired(self, name: str, due: int, now: int) -> None:
+    def _on_timer(self, name: str, due: int, now: int) -> None:
         suspicion, health = self._open[name], self._health
-        behind = health.behind > suspicion.began and self._others_alive()
-        late = health.late(due, now, due - suspicion.began) or behind
-        if late and not suspicion.is_over:
-            # It may have refuted, and we have not read that yet.
-            suspicion.began = self._since = now
+        is_lagging = health.behind > suspicion.began and self._others_alive()
+        late = health.late(due, now, due - suspicion.began) or is_lagging
+        if late and not suspicion.process_exited:
+            # A refutation may be waiting unread, so restart the timeout.
+            suspicion.began = self._first_began = now
             self._set_timer(name, now)
         elif self._due(name, now) > now:
-            self._set_timer(name, now)  # the cluster has grown, so the suspect has more time
+            # The cluster has grown, which extends the timeout.
+            self._set_timer(name, now)
         else:
-            self._fail(name, now)
+            self._on_expired(name, now)
 
     def check(self, suspects: list[str], *, waiting: bool) -> None:
-        """Assert that these members are the suspects and, if `waiting`, that each has a timer."""
-        assert sorted(suspects) == sorted(self._open), "the suspicions are out of step"
+        """Assert that exactly `suspects` are suspected and, if `waiting`, that each has a timer."""
+        assert sorted(suspects) == sorted(self._open), "open suspicions do not match the table"
         for name in suspects if waiting else ():
-            assert ("member", name) in self._timers, f"no timer is set for the suspect {name}"
+            assert ("member", name) in self._timers, f"suspect {name} has no timer"

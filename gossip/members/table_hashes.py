@@ -1,8 +1,9 @@
-"""Hashes of the table of members, by which two members compare their tables.
+"""Incremental hashes of the member table, for table sync.
 
-A hash covers which members run, in which epoch and incarnation. Members that failed or left have no
-part in it: newcomers are not told of them, and each member forgets them at a time of its own. The
-table is divided into *buckets* by a hash of the name, so that a difference can be narrowed down.
+The hashes cover the name, epoch and incarnation of each live member. Failed and departed members
+are excluded, because new members never learn about them and each member reaps them at a different
+time. Members are assigned to buckets by a hash of the name, so that a difference can be narrowed
+down to a few buckets.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from coterie.gossip.wire.messages import BUCKETS, HASH_BYTES
 
 
 class TableHashes:
-    """A hash of each bucket, and one of the whole table (`digest`): the XOR of its claims."""
+    """The XOR of the claim hashes in each bucket, and in the whole table (the digest)."""
 
     def __init__(self) -> None:
         self._buckets = [0] * BUCKETS
         self._digest = 0
 
     def replace(self, known: Claim | None, claim: Claim) -> bytes:
-        """The table has `claim` instead of `known` from now on; the new digest."""
+        """Update the hashes when `claim` replaces `known`, and return the new digest."""
         change = _hash(claim) ^ (_hash(known) if known is not None else 0)
         self._buckets[bucket_of(claim.name)] ^= change
         self._digest ^= change
@@ -34,12 +35,12 @@ class TableHashes:
         return tuple(bucket.to_bytes(HASH_BYTES, "big") for bucket in self._buckets)
 
     def check(self, claims: Iterable[Claim]) -> None:
-        """Assert that the hashes are those of a table with these claims."""
+        """Assert that the hashes match a table that contains `claims`."""
         buckets = [0] * BUCKETS
         for claim in claims:
             buckets[bucket_of(claim.name)] ^= _hash(claim)
-        assert buckets == self._buckets, "the hashes of the table are out of step"
-        assert reduce(xor, buckets) == self._digest, "the digest of the table is out of step"
+        assert buckets == self._buckets, "the bucket hashes do not match the table"
+        assert reduce(xor, buckets) == self._digest, "the digest does not match the table"
 
 
 def bucket_of(name: str) -> int:

@@ -1,8 +1,8 @@
-"""The tags of members, including those that are too large for a claim.
+"""Cache for tags that are too large to fit in a claim.
 
-A few short tags ride in the member's claim. Larger ones do not fit: the claim, and so the member's
-signature, has their hash instead, and `tag_sync.py` fetches them from any member that has them.
-Until they arrive, the member keeps the tags that it had before.
+Small tag sets are stored inline in a member's claim. For a larger set, the signed claim contains
+only a hash, and `tag_sync.py` fetches the tags from any member that has them. The member's previous
+tags remain visible until the new tags arrive.
 """
 
 from __future__ import annotations
@@ -16,38 +16,38 @@ from coterie.gossip.member import TAGS_HASH_BYTES, Claim, TagPairs, tags_ride
 
 
 @dataclass(slots=True)
-class Lacked:
-    """Tags that a claim names by hash and that have not arrived."""
+class MissingTags:
+    """Fetch state for tags that are known only by their hash."""
 
     hash: bytes
     due: int = 0
-    """When to ask for them next."""
-    tries: int = 0
-    """How often they were asked for."""
+    """Time of the next request."""
+    attempts: int = 0
 
 
 class TagCache:
-    """The large tags of members, and which of them are missing."""
+    """Stores the large tags of each member and tracks which tags must be fetched."""
 
     def __init__(self) -> None:
         self._held: dict[str, tuple[bytes, TagPairs]] = {}
-        self.lacking: dict[str, Lacked] = {}
-        """The tags to fetch, by member."""
+        self.lacking: dict[str, MissingTags] = {}
+        """The tags to fetch, by member name."""
 
     def of(self, claim: Claim) -> TagPairs:
-        """The tags of a member, as far as they are known here."""
+        """Return the latest available tags of the member in `claim`."""
         return self._held.get(claim.name, (b"", ()))[1] if claim.tags_hash else claim.tags
 
-    def held(self, name: str, hash_: bytes) -> TagPairs | None:
-        """The large tags of a member, if those with this hash are here."""
-        of, tags = self._held.get(name, (b"", ()))
-        return tags if of == hash_ else None
+    def lookup(self, name: str, hash_: bytes) -> TagPairs | None:
+        """Return the cached tags of member `name` if they match `hash_`, or else None."""
+        cached_hash, tags = self._held.get(name, (b"", ()))
+        return tags if cached_hash == hash_ else None
 
     def update(self, known: Claim | None, claim: Claim) -> None:
-        """The table has `claim` instead of `known`: note which tags are missing now."""
+        """Update the cache and the set of missing tags when `claim` replaces `known`."""
         name = claim.name
         if known is not None and known.key != claim.key and known.tags_hash != claim.tags_hash:
-            self.forget(name)  # they belong to an earlier member of that name
+            # The cached tags belong to a previous member with the same name.
+            self.forget(name)
             known = None
         if not claim.tags_hash:
             self.forget(name)
@@ -56,24 +56,27 @@ class TagCache:
         elif name not in self.lacking or self.lacking[name].hash != claim.tags_hash:
             if known is not None and not known.tags_hash:
                 self._held[name] = (b"", known.tags)
-            self.lacking[name] = Lacked(claim.tags_hash)
+            self.lacking[name] = MissingTags(claim.tags_hash)
 
     def learn(self, name: str, tags: TagPairs) -> bool:
-        """Keep tags that arrived if they are the missing ones, by their hash; whether they are."""
-        lacked = self.lacking.get(name)
-        if lacked is None or lacked.hash != hash_of(tags):
+        """Store fetched `tags` if they match the missing hash, and return whether they did."""
+        missing = self.lacking.get(name)
+        if missing is None or missing.hash != hash_of(tags):
             return False
-        self._held[name] = (lacked.hash, tags)
+        self._held[name] = (missing.hash, tags)
         del self.lacking[name]
         return True
 
     def forget(self, name: str) -> None:
-        """Drop the large tags of a member: it has none any more, or is forgotten."""
+        """Discard the cached tags and any pending fetch for member `name`."""
         self._held.pop(name, None)
         self.lacking.pop(name, None)
 
-    def carried(self, name: str, tags: TagPairs) -> tuple[TagPairs, bytes]:
-        """How our own claim carries these tags: the tags themselves, or none and their hash."""
+    def claim_fields(self, name: str, tags: TagPairs) -> tuple[TagPairs, bytes]:
+        """Return the `tags` and `tags_hash` fields for the local claim, and cache large tags.
+
+        Small tags are returned inline with an empty hash. Large tags are replaced by their hash.
+        """
         if tags_ride(tags):
             self.forget(name)
             return tags, b""
@@ -83,6 +86,6 @@ class TagCache:
 
 
 def hash_of(tags: TagPairs) -> bytes:
-    """The hash that a claim has instead of large tags."""
+    """Return the hash that represents large `tags` in a claim."""
     packed: bytes = msgpack.packb(tags)
     return blake2b(packed, digest_size=TAGS_HASH_BYTES, person=b"coterie tags").digest()

@@ -1,13 +1,13 @@
-"""Tag sync: changes our own tags while we run, and fetches large tags of other members.
+"""Publishes changes to the local tags, and fetches the large tags of peers.
 
-All tags that are set before the driver's next `wake` go out as one change, so the incarnation is
-raised once.
+All tag changes before the driver's next `wake` are coalesced, so the incarnation increases only
+once.
 
-Tags that are too large for a claim are requested from their member, which has them first. After
-that the requests alternate between a random member and that one, which may be out of reach from
-here. The hash in its record proves an answer, whichever member sent it. All members hear of new
-tags at about the same time, so the first request waits for a random time that grows with the
-cluster.
+Tags that do not fit in a claim are first requested from their owner, the only member sure to have
+them. Retries alternate between a random member and the owner, in case the owner is unreachable. The
+hash in the owner's claim authenticates the response, regardless of the sender. All members learn
+about new tags at about the same time, so the first request is delayed by a random jitter that grows
+with the cluster size.
 """
 
 from __future__ import annotations
@@ -19,23 +19,27 @@ from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.messages import TagsOf, TagsWanted
 
-SPREAD = MILLISECOND
-"""The longest wait before the first request, for each member of the cluster. A member then sends 4
-MB/s or so at most."""
+JITTER_PER_MEMBER_NS = MILLISECOND
+"""Maximum delay of the first request, per cluster member. This limits the owner's outgoing traffic
+to about 4 MB/s.
+"""
 
-AT_ONCE = 16
-"""The most members whose tags are requested at one moment. The answers fit the default receive
-buffer of a socket."""
+MAX_BATCH_REQUESTS = 16
+"""Maximum number of requests sent together. The responses fit in a default socket receive
+buffer.
+"""
 
-TRIES = 4
-"""The requests after which the pause between two doubles: perhaps no member has these tags..."""
+ATTEMPTS_PER_BACKOFF_STEP = 4
+"""Number of attempts after which the retry interval doubles. The tags may not exist on any
+member.
+"""
 
-DOUBLED = 6
-"""... and the most times that it doubles: so at most a minute in a LAN."""
+MAX_BACKOFF_STEPS = 6
+"""Maximum number of doublings, which keeps the retry interval below a minute with LAN timing."""
 
 
 class TagSync:
-    """Announces our own tags and fetches those of others."""
+    """Announces the local tags and fetches missing remote tags."""
 
     def __init__(self, shared: Shared) -> None:
         self._membership = shared.membership
@@ -43,65 +47,87 @@ class TagSync:
         self._timers = shared.timers.scope(TagSync)
         self._random = shared.random.stream("tag sync")
         self._outbox = shared.outbox
-        self._wanted: TagPairs | None = None
+        self._pending_tags: TagPairs | None = None
 
-    # Our own tags.
+    # Local tags.
 
     @property
     def current(self) -> dict[str, str]:
-        """Our tags as they were set last, even if they are not announced yet."""
+        """The most recently set local tags, including changes that are not announced yet."""
         membership = self._membership
-        return dict(membership.tags.of(membership.me) if self._wanted is None else self._wanted)
+        return dict(
+            membership.tags.of(membership.me) if self._pending_tags is None else self._pending_tags
+        )
 
     def set(self, tags: Mapping[str, str], now: int) -> None:
-        """Replace our tags; `ValueError` when they are too many, too large, or not text."""
-        self._wanted = encoded(tags)
-        self._timers.set("tags", now, self._declare)
+        """Replace the local tags. Raise `ValueError` if `tags` cannot be encoded (see
+        `encoded`).
+        """
+        self._pending_tags = encoded(tags)
+        self._timers.set("tags", now, self._announce)
 
-    def _declare(self, _: int) -> None:
-        me, wanted, self._wanted = self._membership.me, self._wanted, None
-        changed = wanted is not None and wanted != self._membership.tags.of(me)
-        if wanted is not None and changed and me.state is State.ALIVE:
-            self._membership.retag(wanted)
+    def _announce(self, _: int) -> None:
+        me, pending, self._pending_tags = self._membership.me, self._pending_tags, None
+        changed = pending is not None and pending != self._membership.tags.of(me)
+        if pending is not None and changed and me.state is State.ALIVE:
+            self._membership.retag(pending)
 
-    # The tags of others.
+    # Remote tags.
 
     def fetch(self, now: int) -> None:
-        """Schedule a request for tags that are missing."""
+        """Schedule requests for any missing tags."""
         if self._membership.tags.lacking and "fetch tags" not in self._timers:
-            spread = len(self._membership) * SPREAD
-            self._timers.set("fetch tags", now + self._random.randrange(spread), self._ask)
-
-    def _ask(self, now: int) -> None:
-        lacking = self._membership.tags.lacking
-        due = [name for name, lacked in lacking.items() if lacked.due <= now]
-        # The longest overdue first, so that tags that no member has do not hold up the others.
-        for name in sorted(due, key=lambda name: lacking[name].due)[:AT_ONCE]:
-            lacked, member = lacking[name], self._membership.get(name)
-            asked = (
-                member if lacked.tries % 2 == 0 else self._random.choice(self._membership.others())
+            max_jitter = len(self._membership) * JITTER_PER_MEMBER_NS
+            self._timers.set(
+                "fetch tags", now + self._random.randrange(max_jitter), self._send_requests
             )
-            if asked is not None:
-                self._outbox.send_message(asked, TagsWanted(name, lacked.hash))
-            lacked.due = now + (self._timing.pull_timeout << min(lacked.tries // TRIES, DOUBLED))
-            lacked.tries += 1
-        if lacking:
-            soonest = min(lacked.due for lacked in lacking.values())
-            self._timers.set("fetch tags", max(soonest, now + self._timing.pull_delay), self._ask)
 
-    def on_tags_wanted(self, question: TagsWanted, sender: str) -> None:
-        """Send a member the tags that it requests, to the address in its own record: a replayed
-        request must not aim our answer at a stranger.
+    def _send_requests(self, now: int) -> None:
+        missing = self._membership.tags.lacking
+        due = [name for name, entry in missing.items() if entry.due <= now]
+        # Start with the most overdue requests, so that unobtainable tags cannot starve the rest.
+        for name in sorted(due, key=lambda name: missing[name].due)[:MAX_BATCH_REQUESTS]:
+            entry, member = missing[name], self._membership.get(name)
+            target = (
+                member
+                if entry.attempts % 2 == 0
+                else self._random.choice(self._membership.others())
+            )
+            if target is not None:
+                self._outbox.send_message(target, TagsWanted(name, entry.hash))
+            entry.due = now + (
+                self._timing.pull_timeout
+                << min(entry.attempts // ATTEMPTS_PER_BACKOFF_STEP, MAX_BACKOFF_STEPS)
+            )
+            entry.attempts += 1
+        if missing:
+            soonest = min(entry.due for entry in missing.values())
+            self._timers.set(
+                "fetch tags", max(soonest, now + self._timing.pull_delay), self._send_requests
+            )
+
+    def on_tags_wanted(self, request: TagsWanted, sender: str) -> None:
+        """Send the requested tags to the advertised address of `sender`.
+
+        The source address is ignored, so that a replayed request cannot reflect traffic at a third
+        party.
         """
-        asker = self._membership.get(sender)
-        tags = self._membership.tags.held(question.name, question.hash)
-        if asker is not None and tags:
-            self._outbox.send_message(asker, TagsOf(question.name, tags))
+        requester = self._membership.get(sender)
+        tags = self._membership.tags.lookup(request.name, request.hash)
+        if requester is not None and tags:
+            self._outbox.send_message(requester, TagsOf(request.name, tags))
 
 
 def encoded(tags: Mapping[str, str]) -> TagPairs:
-    """Tags as they are sent; `ValueError` when they are too many, too large, or not text."""
+    """Return `tags` as sorted key-value pairs.
+
+    Raises:
+        ValueError: The tags exceed the count or size limit, or cannot be encoded as UTF-8.
+    """
     pairs = tuple(sorted(tags.items()))
-    if not tags_fit(pairs):  # may raise UnicodeEncodeError, which is a ValueError too
-        raise ValueError(f"at most {MAX_TAGS} tags, of {MAX_TAGS_BYTES} bytes in all")
+    # This may raise UnicodeEncodeError, which is a subclass of ValueError.
+    if not tags_fit(pairs):
+        raise ValueError(
+            f"tags must not exceed {MAX_TAGS} entries or {MAX_TAGS_BYTES} bytes in total"
+        )
     return pairs

@@ -1,1 +1,1 @@
-"""Messaging between users of members: broadcasts, queries and their answers."""
+"""Application messaging: broadcast events, queries and query responses."""

@@ -1,7 +1,7 @@
-"""Messaging between users: events to all members, and queries with their answers.
+"""The messaging part of `Peer`: user events and queries.
 
-This part of `Peer` routes calls and messages to `broadcasts`, which sends and orders events, and to
-`queries`. It also encodes values into payloads, and decodes them.
+This module validates arguments, encodes and decodes payloads, and routes incoming messages to
+`broadcasts.py`, `queries.py` and the RPC layer.
 """
 
 from __future__ import annotations
@@ -59,22 +59,22 @@ class Messaging:
     def __init__(self, shared: Shared) -> None:
         self._membership = shared.membership
         self._outbox = shared.outbox
-        self.broadcasts = Broadcasts(shared, deliver=self._deliver, lost=self._lost)
+        self.broadcasts = Broadcasts(shared, deliver=self._deliver, on_lost=self._on_lost)
         self.calls = Calls(shared)
         self.queries = Queries(
             shared,
             self.calls,
             emit=self._emit,
-            decode=self._decoded,
+            decode=self._decode_payload,
             counts=self.broadcasts.counts,
         )
 
-    # For users.
+    # Application API.
 
     def broadcast(self, topic: str, payload: Any, now: int) -> int:
         """Implement `Peer.broadcast`."""
         _check_topic(topic)
-        event = Broadcast("", 0, 0, topic, _encoded(payload, MAX_LARGE_PAYLOAD))
+        event = Broadcast("", 0, 0, topic, _encode_payload(payload, MAX_LARGE_PAYLOAD))
         return self.broadcasts.publish(event, now)
 
     def query(
@@ -91,34 +91,39 @@ class Messaging:
         _check_topic(topic)
         milliseconds = timeout // MILLISECOND
         if not 1 <= milliseconds <= MAX_TIMEOUT:
-            raise ValueError(f"a query waits from 1 ms to {MAX_TIMEOUT // 1000} s")
+            raise ValueError(
+                f"query timeout must be between 1 ms and {MAX_TIMEOUT // 1000} s, "
+                f"got {milliseconds} ms"
+            )
         if type(relays) is not int or not 0 <= relays <= MAX_RELAYS:
-            raise ValueError(f"answers go through at most {MAX_RELAYS} relays, not {relays!r}")
-        meant = where or Where()
-        is_direct = not relays and self.queries.may_call(meant)
-        data = _encoded(payload, MAX_DIRECT_PAYLOAD if is_direct else MAX_LARGE_PAYLOAD)
-        self.queries.admit()
+            raise ValueError(f"relays must be an integer from 0 to {MAX_RELAYS}, got {relays!r}")
+        query_filter = where or Where()
+        is_direct = not relays and self.queries.can_send_direct(query_filter)
+        data = _encode_payload(payload, MAX_DIRECT_PAYLOAD if is_direct else MAX_LARGE_PAYLOAD)
+        self.queries.check_capacity()
         if is_direct:
-            number = self.queries.call(meant.names, topic, data, now + timeout, now)
-            self.queries.on_gone()
+            number = self.queries.send_direct(query_filter.names, topic, data, now + timeout, now)
+            self.queries.close_completed()
             return number
-        query = Query("", 0, 0, topic, data, milliseconds, relays, meant)
-        number = self.broadcasts.publish(query, now, self.queries.opened)
-        self.queries.on_gone()
+        query = Query("", 0, 0, topic, data, milliseconds, relays, query_filter)
+        number = self.broadcasts.publish(query, now, self.queries.on_publish)
+        self.queries.close_completed()
         return number
 
     def answer(self, query: QueryId, payload: Any, now: int) -> bool:
         """Implement `Peer.answer`."""
-        return self.queries.answer(query, _encoded(payload, self.queries.room_for(query)), now)
+        return self.queries.answer(
+            query, _encode_payload(payload, self.queries.max_response_bytes(query)), now
+        )
 
     def counts(self) -> Mapping[str, int]:
         """Implement `Peer.user_counts`."""
         counts = self.broadcasts.counts
         dropped = self._outbox.transmit_queue.dropped
-        more = {"not passed on": dropped} if dropped else {}
-        return {name: counts[name] for name in sorted(counts)} | more
+        extra = {"not passed on": dropped} if dropped else {}
+        return {name: counts[name] for name in sorted(counts)} | extra
 
-    # Received.
+    # Incoming messages.
 
     def on_message(self, message: UserMessage, sender: str, epoch: int, now: int) -> None:
         if isinstance(message, Broadcast | Query | Part):
@@ -126,25 +131,26 @@ class Messaging:
             return
         known = self._membership.get(sender)
         if known is None or known.epoch != epoch:
-            return  # answers and repairs are between members
+            # All remaining message types are accepted only from known members.
+            return
         match message:
             case Heads():
-                self.broadcasts.on_heads(message, sender, now)
+                self.broadcasts.on_high_water_marks(message, sender, now)
             case Lacking():
-                self.broadcasts.on_lacking(message, known)
+                self.broadcasts.on_event_nack(message, known)
             case Begins():
-                self.broadcasts.on_begins(message, sender, now)
+                self.broadcasts.on_stream_start(message, sender, now)
             case Taken():
-                self.broadcasts.on_taken(message, sender, now)
+                self.broadcasts.on_burst_ack(message, sender, now)
             case Call() | Called() | Reply():
                 self.calls.take(message, known, now)
             case Answer():
-                self.queries.on_answer(message, known)
+                self.queries.on_response(message, known)
             case Answered():
-                self.queries.on_answered(message, known)
+                self.queries.on_response_ack(message, known)
 
     def on_member_event(self, event: MemberEvent) -> None:
-        """Tell `broadcasts` and `queries` of a member that came or went."""
+        """Notify the broadcast and query components of a membership change."""
         name = event.member.name
         if isinstance(event, MemberJoined):
             known = self._membership.get(name)
@@ -153,29 +159,30 @@ class Messaging:
         elif isinstance(event, MemberRecovered):
             self.broadcasts.on_recovered(name)
         elif isinstance(event, MemberFailed | MemberLeft):
-            self.queries.on_gone()
+            self.queries.close_completed()
 
-    # To users.
+    # Delivery to the application.
 
     def _deliver(self, event: Event, now: int) -> None:
-        """Hand the next event of an origin to our user."""
+        """Deliver an event or query to the application. Calls are in order for each origin."""
         if isinstance(event, Query):
             self.queries.on_query(event, now)
             return
-        value = self._decoded(event.payload)
+        value = self._decode_payload(event.payload)
         if value is None:
             self.broadcasts.counts["malformed"] += 1
             return
         size = len(event.payload)
         self._emit(UserEvent(event.origin, event.topic, value[0], event.sequence, event.boot, size))
 
-    def _lost(self, origin: str, missed: int) -> None:
+    def _on_lost(self, origin: str, missed: int) -> None:
         self._emit(UserEventsLost(origin, missed))
 
     def _emit(self, effect: UserEffect) -> None:
         self._outbox.effects.append(effect)
 
-    def _decoded(self, payload: bytes) -> tuple[Any] | None:
+    def _decode_payload(self, payload: bytes) -> tuple[Any] | None:
+        """Return the decoded value in a 1-tuple, or None if `payload` is malformed."""
         try:
             return (check_value(unpack(payload)),)
         except CrdtError:
@@ -189,13 +196,11 @@ class Messaging:
 
 def _check_topic(topic: str) -> None:
     if not is_topic(topic):
-        raise ValueError(f"a topic is text of 1 to {MAX_TOPIC_BYTES} bytes, not {topic!r}")
+        raise ValueError(f"topic must be a string of 1 to {MAX_TOPIC_BYTES} bytes, got {topic!r}")
 
 
-def _encoded(payload: Any, limit: int) -> bytes:
+def _encode_payload(payload: Any, limit: int) -> bytes:
     data = pack(normalise(payload))
     if len(data) > limit:
-        raise ValueError(
-            f"a payload has at most {limit} bytes when encoded, and this one {len(data)}"
-        )
+        raise ValueError(f"payload must be at most {limit} bytes when encoded, got {len(data)}")
     return data

@@ -1,24 +1,27 @@
-"""Broadcast of events: from one user to those of all members, in order, each once.
+"""Event broadcast: delivers each user event to every member, in order and without duplicates.
 
-*Dissemination.* The origin sends an event to a few members at once, and so does each member that
-receives it for the first time; it is everywhere within a few round trips. After that it rides on
-any datagram (`transmit_queue`), a limited number of times. Many events a second, and large ones,
-take a cheaper way (`bursts`).
+*Dissemination.* The origin immediately sends an event to a few random members, and every member
+forwards the event in the same way on first receipt. The event reaches the whole cluster within a
+few round trips. It is then piggybacked on a limited number of further datagrams (see
+`transmit_queue.py`). Large events and high event rates use a cheaper path (see `bursts.py`).
 
-*Large events* travel as parts, each with a number of its own, and are put together again when these
-are in order (`assembly`).
+*Large events* are split into parts. Each part has its own sequence number, and the parts are
+reassembled after ordering (see `reassembly.py`).
 
-*Order.* Each origin numbers its events, anew in each boot. A member delivers them in that order,
-and holds early ones back. The origin says where they begin for a member: it noted its latest event
-when it first heard of that member. So a new member gets no event from before it joined, and all
-others get every event. Only number 1 is delivered without that answer.
+*Ordering.* Each origin numbers its events, starting from 1 after every restart. Receivers deliver
+events in sequence and buffer early arrivals. The origin decides where the stream starts for each
+receiver: right after the last event that was sent before the origin learned of the receiver. A new
+member thus gets no events from before it joined, and existing members get every event. A receiver
+has to request its starting point, unless it receives event number 1.
 
-*Repair.* A member sends the latest numbers (`Heads`) after an event, at ever longer pauses; to a
-member that recovered from a suspicion or failure; and now and then, for ever, beside an `Ack`. A
-member that lacks events requests them by number (`repair`); those that no member has any more are
+*Repair.* Members advertise the highest sequence number of each origin in a `Heads` message. The
+message is sent with exponential backoff after each event, to members that recover from a suspicion
+or failure, and occasionally with an `Ack` for as long as the member runs. A member that detects a
+gap requests the missing events (see `gap_repair.py`). Events that no member has retained are
 reported as lost.
 
-Everything is bounded: kept events, early events, open requests, and the answer to one request.
+Retained events, buffered events, pending requests and the size of a repair response are all
+bounded.
 """
 
 from __future__ import annotations
@@ -45,58 +48,65 @@ from coterie.gossip.wire.user_messages import (
     encode_user,
 )
 
-from .bursts import PAUSE, Bursts
+from .bursts import STEP_INTERVAL_NS, Bursts
 from .event_stream import EventStream
-from .gap_repair import ASKED, Repair
-from .reassembly import Assembly
+from .gap_repair import MAX_EVENTS_PER_NACK, Repair
+from .reassembly import Reassembler
 
 BURST = 1024
-"""The most events of this member within a gossip interval, or on their way to a member that is
-slower. More are kept, so a member that misses one of a burst can still get it.
+"""Maximum number of local events in flight. An event is in flight for a gossip interval, or until
+the slowest burst receiver acknowledges it. A stream retains more events than this, so any event of
+a burst can still be repaired.
 """
 
-BURST_BYTES = 384 * 1024
-"""The most bytes of them, beside the last event. More are kept."""
+MAX_BYTES_IN_FLIGHT = 384 * 1024
+"""Maximum size of the events in flight, not counting the last event. A stream retains more."""
 
-HEAD_ROUNDS = 13
-"""The times that `Heads` is sent after an event, the pause doubling each time: with a gossip
-interval of 0.2 s, from 25 ms on for more than three minutes.
+TICK_ROUNDS = 13
+"""Number of times that `Heads` is sent after an event. The delay doubles each time. With a gossip
+interval of 0.2 s, the rounds start after 25 ms and span more than three minutes.
 """
 
-REMINDED = 8
-"""One `Ack` out of so many carries `Heads`, once there were events. An event that one member holds
-is then everywhere in half a minute; it costs 4 to 75 bytes a second."""
+PIGGYBACK_PERIOD = 8
+"""Once any event has been seen, every Nth `Ack` on average carries `Heads`. An event held by a
+single member then reaches the whole cluster in about 30 s, at a cost of 4 to 75 bytes per second.
+"""
 
 MAX_KEPT_BYTES = 4 * 1024 * 1024
-"""The most bytes of kept events of all other origins; beyond that the events of the origin that was
-silent for longest are dropped."""
+"""Maximum total size of the events retained for remote origins. The events of the least recently
+active origin are evicted first.
+"""
 
 MAX_EARLY = 64
-"""The most events of unknown members, which wait until a claim about their origin arrives."""
+"""Maximum number of events buffered until a claim about their unknown origin arrives."""
 
 REPAIR_DATAGRAMS = 32
-"""The most datagrams in answer to one `Lacking`: one for each event that it asks for."""
+"""Maximum number of datagrams in response to a `Lacking` message: one per requested event."""
 
-REMIND = 8
-"""The members, on average, that send `Heads` to one that recovered."""
+RECOVERY_SENDERS = 8
+"""Average number of members, cluster-wide, that send `Heads` to a recovered member."""
 
-TOLD_TAKEN = 4
-"""The ticks in which the origin of a burst is told what has arrived, after the last event: one of
-these datagrams may be lost."""
+BURST_ACK_TICKS = 4
+"""Number of ticks after the last event of a burst in which an ack is sent to the origin. The ack is
+repeated in case a datagram is lost.
+"""
 
-BACKLOG_DATAGRAMS = 3
-"""The most datagrams to one member in a tick."""
+MAX_BACKLOG_DATAGRAMS = 3
+"""Maximum number of datagrams of queued events sent to each member per tick."""
 
 
-class TooManyEvents(Exception):  # noqa: N818  (a state, not a fault)
-    """More events in a gossip interval than can be repaired, or more queries than may be open;
-    nothing was sent. Later there is room again.
+class TooManyEvents(Exception):  # noqa: N818  (signals backpressure, not an error)
+    """Too many events are in flight, or too many queries are open.
+
+    Nothing was sent. The condition is temporary, so the caller can retry later.
     """
 
 
 class Broadcasts:
-    """Sends events to all members and delivers those of others; `deliver` gets each event in order,
-    `lost` the number of events of an origin that were given up.
+    """Broadcasts local events, and orders and delivers remote events.
+
+    `deliver` is called with each event in order. `on_lost` is called with an origin and the number
+    of its events that could not be recovered.
     """
 
     def __init__(
@@ -104,7 +114,7 @@ class Broadcasts:
         shared: Shared,
         *,
         deliver: Callable[[Event, int], None],
-        lost: Callable[[str, int], None],
+        on_lost: Callable[[str, int], None],
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
@@ -112,194 +122,215 @@ class Broadcasts:
         self._random = shared.random.stream("broadcasts")
         self._outbox = shared.outbox
         self._deliver = deliver
-        self._lost = lost
+        self._on_lost = on_lost
         self.counts: Counter[str] = Counter()
         self._own = EventStream(self._membership.me.epoch, next=1)
         self._bursts = Bursts(shared, lambda: self._own)
-        self._assembly = Assembly(lost=lambda origin: self._lose(origin, 1), counts=self.counts)
+        self._assembly = Reassembler(
+            on_lost=lambda origin: self._report_lost(origin, 1), counts=self.counts
+        )
         self._young: deque[tuple[int, int, int]] = deque()
-        """Of our last events: when they were made, the number, and the size."""
-        self._young_bytes = 0
+        """The creation time, sequence number and size of each local event in flight."""
+        self._in_flight_bytes = 0
         self._bases: dict[str, tuple[int, int]] = {}
-        """Of each member: its boot, and our latest event when that boot became known here."""
+        """For each member, its epoch and the last local sequence number when the epoch was first
+        seen.
+        """
         self._streams: OrderedDict[str, EventStream] = OrderedDict()
         self._kept_bytes = 0
         self._repair = Repair(shared, self._streams, self._give_up)
         self._early: OrderedDict[tuple[str, int, int], tuple[Numbered, str]] = OrderedDict()
         self._takes: dict[str, int] = {}
-        """The origins of bursts, and how often each is still told what has arrived."""
-        self._rounds = HEAD_ROUNDS
-        self._due = 0
+        """The number of acks still to be sent to each origin of a burst."""
+        self._rounds = TICK_ROUNDS
+        self._next_tick_at = 0
 
-    # Events of this member.
+    # Local events.
 
     def wait(self, now: int) -> int:
-        """How long to wait until there is room for another event of ours; 0 for not at all."""
-        young, interval = self._young, self._timing.gossip_interval
-        taken = self._bursts.taken(now)
-        while young and young[0][0] <= now - interval and young[0][1] <= taken:
-            self._young_bytes -= young.popleft()[2]
-        if len(young) < BURST and self._young_bytes < BURST_BYTES:
+        """Return the nanoseconds until the next event can be published, or 0 if there is
+        capacity.
+        """
+        in_flight, interval = self._young, self._timing.gossip_interval
+        acked = self._bursts.acked_through(now)
+        while in_flight and in_flight[0][0] <= now - interval and in_flight[0][1] <= acked:
+            self._in_flight_bytes -= in_flight.popleft()[2]
+        if len(in_flight) < BURST and self._in_flight_bytes < MAX_BYTES_IN_FLIGHT:
             return 0
-        return max(young[0][0] + interval - now, PAUSE)
+        return max(in_flight[0][0] + interval - now, STEP_INTERVAL_NS)
 
     @property
     def all_sent(self) -> bool:
-        """Whether all events of this member were sent to others."""
+        """Whether every local event has been transmitted."""
         return self._bursts.idle
 
     def publish(
-        self, event: Event, now: int, before: Callable[[Any, int], None] = lambda *_: None
+        self, event: Event, now: int, on_numbered: Callable[[Any, int], None] = lambda *_: None
     ) -> int:
-        """Send an event to all members, this one included; returns its number. It gets its first
-        three fields here, and is given to `before` with them. `TooManyEvents` when there is no
-        room.
+        """Broadcast `event` to all members, including this member, and return its sequence number.
+
+        The origin, epoch and sequence number are filled in here. `on_numbered` receives the
+        completed event before it is sent.
+
+        Raises:
+            TooManyEvents: The limit on events in flight has been reached.
         """
         if self.wait(now):
-            raise TooManyEvents(f"more than {BURST} events are under way")
+            raise TooManyEvents(f"cannot publish: too many events are in flight (limit: {BURST})")
         me = self._membership.me
         self._renumber(me.epoch, now)
         own = self._own
-        first = own.greatest + 1
+        first = own.highest + 1
         event, frames = encode_event(event._replace(origin=me.name, boot=me.epoch, sequence=first))
-        before(event, now)
+        on_numbered(event, now)
         for number, frame in enumerate(frames, first):
-            own.keep(number, frame)
+            own.retain(number, frame)
             self._young.append((now, number, len(frame)))
-            self._young_bytes += len(frame)
-        own.greatest = event.sequence
+            self._in_flight_bytes += len(frame)
+        own.highest = event.sequence
         own.next = event.sequence + 1
         self.counts["sent"] += 1
         is_burst = own.is_burst(now // self._timing.gossip_interval)
         if is_burst or len(frames) > 1 or self._bursts.sent < first - 1:
             self._bursts.send(now)
-            self._stir(now)
+            self._restart_ticks(now)
         else:
-            self._bursts.sent_alone(first)
+            self._bursts.on_sent_individually(first)
             self._pass_on(frames[0], (), now)
         self._deliver(event, now)
         return event.sequence
 
     def _renumber(self, epoch: int, now: int) -> None:
-        """Send our kept events again when this boot got a new epoch: the old one turned out to be
-        lower than that of an earlier boot, so other members ignored them.
+        """Resend the retained local events if the local epoch has changed.
+
+        The epoch changes when it turns out to be lower than the epoch of a previous process. Peers
+        have ignored all events sent under the old epoch.
         """
-        if self._own.boot != epoch:
-            self._bases = {name: (boot, 0) for name, (boot, _) in self._bases.items()}
-            self._say_again(1, now)
+        if self._own.epoch != epoch:
+            self._bases = {
+                name: (member_epoch, 0) for name, (member_epoch, _) in self._bases.items()
+            }
+            self._resend_from(1, now)
 
     def renamed(self, now: int) -> None:
-        """This member goes on under another name, and was known by the former one: what it sent is
-        not sent again, and its next event is the first from the new name.
+        """Continue the local stream under a new name.
+
+        Peers have already accepted the events sent under the previous name, so the stream under the
+        new name starts with the first unsent event.
         """
         own, first = self._own, self._bursts.sent + 1
-        if first in own.kept:
-            unsent = decode_numbered(own.kept[first])
+        if first in own.retained:
+            unsent = decode_numbered(own.retained[first])
             first -= unsent.place if isinstance(unsent, Part) else 0
-        self._bases = {name: (boot, first - 1) for name, (boot, _) in self._bases.items()}
-        self._say_again(first, now)
+        self._bases = {name: (epoch, first - 1) for name, (epoch, _) in self._bases.items()}
+        self._resend_from(first, now)
 
-    def _say_again(self, first: int, now: int) -> None:
-        """Send our kept events from this number on under our present name and boot."""
+    def _resend_from(self, first: int, now: int) -> None:
+        """Resend the retained events from sequence number `first` under the current name and
+        epoch.
+        """
         old, me = self._own, self._membership.me
-        self._own = own = EventStream(me.epoch, old.next, old.greatest)
-        for sequence in old.kept.irange(first):
-            event = decode_numbered(old.kept[sequence])
-            own.keep(sequence, encode_user(event._replace(origin=me.name, boot=me.epoch)))
-        self._bursts.sent = next(iter(own.kept), own.greatest + 1) - 1
-        if own.kept:
+        self._own = own = EventStream(me.epoch, old.next, old.highest)
+        for sequence in old.retained.irange(first):
+            event = decode_numbered(old.retained[sequence])
+            own.retain(sequence, encode_user(event._replace(origin=me.name, boot=me.epoch)))
+        self._bursts.sent = next(iter(own.retained), own.highest + 1) - 1
+        if own.retained:
             self._bursts.send(now)
-            self._stir(now)
+            self._restart_ticks(now)
 
     # Dissemination.
 
-    def _pass_on(self, frame: bytes, spare: Collection[str], now: int) -> None:
-        """Send an event to a few members that may lack it, and queue it to ride on datagrams."""
-        others = [other for other in self._membership.others() if other.name not in spare]
+    def _pass_on(self, frame: bytes, exclude: Collection[str], now: int) -> None:
+        """Send an event to a few random members not in `exclude`, and queue it for piggybacking."""
+        others = [other for other in self._membership.others() if other.name not in exclude]
         chosen = self._random.sample(others, min(self._timing.gossip_fanout, len(others)))
         for other in chosen:
             self._outbox.send(other, frame)
         if 0 < len(chosen) < self._timing.retransmits(len(self._membership)):
             self._outbox.transmit_queue.add(frame, len(chosen))
-        self._stir(now)
+        self._restart_ticks(now)
 
-    def _stir(self, now: int) -> None:
-        """There is a new event: start the ticks anew, soon and then ever less often."""
+    def _restart_ticks(self, now: int) -> None:
+        """Reset the tick backoff after a new event."""
         self._rounds = 0
-        soon = now + self._pause()
-        if "events" not in self._timers or soon < self._due:
-            self._plan(soon)
+        soon = now + self._tick_interval()
+        if "events" not in self._timers or soon < self._next_tick_at:
+            self._schedule_tick(soon)
 
-    def _pause(self) -> int:
-        """The pause to the next tick: it doubles from an eighth of a gossip interval; while events
-        are queued, it is one interval at most.
+    def _tick_interval(self) -> int:
+        """Return the delay until the next tick.
+
+        The delay starts at an eighth of the gossip interval and doubles each round. While events
+        are queued, the delay is capped at the gossip interval.
         """
         interval = self._timing.gossip_interval
-        pause = interval << self._rounds >> 3
-        return min(pause, interval) if self._outbox.transmit_queue.frames else pause
+        delay = interval << self._rounds >> 3
+        return min(delay, interval) if self._outbox.transmit_queue.frames else delay
 
-    def _plan(self, due: int) -> None:
-        self._due = due
+    def _schedule_tick(self, due: int) -> None:
+        self._next_tick_at = due
         self._timers.set("events", due, self._tick)
 
     def _tick(self, now: int) -> None:
-        """Send queued events to a few members, and `Heads` to one of them."""
+        """Gossip queued events, send `Heads` to a random member, and acknowledge bursts."""
         self._renumber(self._membership.me.epoch, now)
         others, transmit_queue = self._membership.others(), self._outbox.transmit_queue
         chosen = self._random.sample(others, min(self._timing.gossip_fanout, len(others)))
         for other in chosen[:1]:
-            self._outbox.send(other, self._heads())
+            self._outbox.send(other, self._encode_high_water_marks())
         for other in chosen:
-            for _ in range(BACKLOG_DATAGRAMS):
+            for _ in range(MAX_BACKLOG_DATAGRAMS):
                 if transmit_queue.frames:
                     self._outbox.send(other)
-        for name, times in list(self._takes.items()):
-            self._tell_taken(name)
-            self._takes[name] = times - 1
-            if times == 1:
+        for name, remaining in list(self._takes.items()):
+            self._send_burst_ack(name)
+            self._takes[name] = remaining - 1
+            if remaining == 1:
                 del self._takes[name]
         self._rounds += 1
-        if self._rounds < HEAD_ROUNDS or (transmit_queue.frames and others):
-            self._plan(now + self._pause())
+        if self._rounds < TICK_ROUNDS or (transmit_queue.frames and others):
+            self._schedule_tick(now + self._tick_interval())
 
-    def _tell_taken(self, name: str) -> None:
-        """Tell the origin of a burst what has arrived here."""
+    def _send_burst_ack(self, name: str) -> None:
+        """Send origin `name` a cumulative ack for the events delivered so far."""
         origin, stream = self._membership.get(name), self._streams.get(name)
         if origin is not None and stream is not None and (stream.next or 1) > 1:
             assert stream.next is not None
-            self._outbox.send(origin, encode_user(Taken(stream.boot, stream.next - 1)))
+            self._outbox.send(origin, encode_user(Taken(stream.epoch, stream.next - 1)))
 
-    def on_taken(self, taken: Taken, sender: str, now: int) -> None:
-        """A member has our events up to this one."""
-        if taken.boot == self._own.boot:
-            self._bursts.on_taken(sender, min(taken.sequence, self._bursts.sent), now)
+    def on_burst_ack(self, ack: Taken, sender: str, now: int) -> None:
+        """Handle a cumulative ack for local events from `sender`."""
+        if ack.boot == self._own.epoch:
+            self._bursts.on_burst_ack(sender, min(ack.sequence, self._bursts.sent), now)
 
-    def _heads(self) -> bytes:
-        """The `Heads` of this member, of the origins heard last, and of some others."""
-        heads: list[tuple[str, int, int]] = []
+    def _encode_high_water_marks(self) -> bytes:
+        """Encode `Heads` for the local stream, the most recent origins and a sample of the rest."""
+        marks: list[tuple[str, int, int]] = []
         if self._bursts.sent:
-            heads.append((self._membership.me.name, self._own.boot, self._bursts.sent))
+            marks.append((self._membership.me.name, self._own.epoch, self._bursts.sent))
         names = list(self._streams)
         if len(names) > MAX_HEADS - 1:
             half = MAX_HEADS // 2
             names = names[-half:] + self._random.sample(names[:-half], MAX_HEADS - 1 - half)
         for name in names:
             stream = self._streams[name]
-            here = max([(stream.next or 1) - 1, *stream.waiting])  # not those only known to exist
-            if here:
-                heads.append((name, stream.boot, here))
-        return encode_user(Heads(tuple(heads)))
+            # Advertise only events that were received, not events that are merely known to exist.
+            highest_held = max([(stream.next or 1) - 1, *stream.waiting])
+            if highest_held:
+                marks.append((name, stream.epoch, highest_held))
+        return encode_user(Heads(tuple(marks)))
 
     def riding(self) -> bytes | None:
-        """The `Heads` to send beside an `Ack`; mostly None."""
-        if not (self._own.greatest or self._streams) or self._random.randrange(REMINDED):
+        """Return a `Heads` frame to piggyback on an `Ack`, or None most of the time."""
+        if not (self._own.highest or self._streams) or self._random.randrange(PIGGYBACK_PERIOD):
             return None
-        return self._heads()
+        return self._encode_high_water_marks()
 
-    # Events of other members.
+    # Remote events.
 
     def on_event(self, event: Numbered, sender: str, now: int) -> None:
-        """Take in an event: pass it on if it is new, and deliver what is in order now."""
+        """Handle a received event: forward it if it is new, and deliver the events now in order."""
         if event.origin == self._membership.me.name:
             return
         if isinstance(event, Part) and not event.is_possible:
@@ -313,123 +344,135 @@ class Broadcasts:
                 self.counts["of strangers"] += 1
             return
         stream = self._stream(known, event.boot)
-        if stream is None or not stream.is_news(event.sequence):
+        if stream is None or not stream.is_new(event.sequence):
             self.counts["known"] += 1
             return
         if stream.next is None and event.sequence == 1:
             stream.begin(1)
-        late = event.sequence != stream.next and not self._repair.has_room(event.origin)
+        over_capacity = event.sequence != stream.next and not self._repair.has_capacity(
+            event.origin
+        )
         frame = encode_user(event)
         if len(frame) > MAX_EVENT_BYTES:
             self.counts["oversized"] += 1
             return
-        before = stream.kept_bytes
-        if late or not stream.take(event, frame):
-            self.counts["out of turn"] += 1  # it is requested later, when its turn comes
+        before = stream.retained_bytes
+        if over_capacity or not stream.add(event, frame):
+            # The buffer is full. Gap repair requests the event again later.
+            self.counts["out of turn"] += 1
             return
-        self._keep(event.origin, stream.kept_bytes - before)
-        repaired = self._repair.asked_for(event.origin, event.sequence)
+        self._account_retained(event.origin, stream.retained_bytes - before)
+        repaired = self._repair.was_requested(event.origin, event.sequence)
         if repaired:
-            self.counts["repaired"] += 1  # old, so others have it
-            self._takes[event.origin] = TOLD_TAKEN
+            # A repaired event is old and has already spread, so it is not forwarded.
+            self.counts["repaired"] += 1
+            self._takes[event.origin] = BURST_ACK_TICKS
         elif isinstance(event, Part) or stream.is_burst(now // self._timing.gossip_interval):
             if sender == event.origin:
-                self._takes[sender] = TOLD_TAKEN
-            self._stir(now)
+                self._takes[sender] = BURST_ACK_TICKS
+            self._restart_ticks(now)
         else:
             self._pass_on(frame, (event.origin, sender), now)
         self._advance(event.origin, stream, sender, now)
-        if repaired and (not stream.lacking or event.sequence % ASKED == 0):
-            self._tell_taken(event.origin)  # the origin may wait for it
+        if repaired and (not stream.has_gaps or event.sequence % MAX_EVENTS_PER_NACK == 0):
+            # The origin may be blocked on this ack.
+            self._send_burst_ack(event.origin)
 
-    def _stream(self, origin: Claim, boot: int) -> EventStream | None:
-        """The stream of this boot of a member; None when a newer boot is known."""
+    def _stream(self, origin: Claim, epoch: int) -> EventStream | None:
+        """Return or create the stream for `epoch` of `origin`, or None if the epoch is not
+        current.
+        """
         stream = self._streams.get(origin.name)
-        if origin.epoch != boot or (stream is not None and stream.boot > boot):
+        if origin.epoch != epoch or (stream is not None and stream.epoch > epoch):
             return None
-        if stream is None or stream.boot < boot:
-            self._kept_bytes -= stream.kept_bytes if stream is not None else 0
+        if stream is None or stream.epoch < epoch:
+            self._kept_bytes -= stream.retained_bytes if stream is not None else 0
             self._repair.stop(origin.name)
             self._assembly.drop(origin.name)
-            stream = self._streams[origin.name] = EventStream(boot)
+            stream = self._streams[origin.name] = EventStream(epoch)
             self._prune()
         return stream
 
-    def _keep(self, origin: str, more: int) -> None:
+    def _account_retained(self, origin: str, added_bytes: int) -> None:
         self._streams.move_to_end(origin)
-        self._kept_bytes += more
+        self._kept_bytes += added_bytes
         for stream in self._streams.values():
             if self._kept_bytes <= MAX_KEPT_BYTES:
                 break
-            self._kept_bytes -= stream.kept_bytes
-            stream.kept.clear()
-            stream.kept_bytes = 0
+            self._kept_bytes -= stream.retained_bytes
+            stream.retained.clear()
+            stream.retained_bytes = 0
 
-    def _advance(self, origin: str, stream: EventStream, teller: str, now: int) -> None:
-        """Deliver what is in order, and have the gap before the rest repaired."""
+    def _advance(self, origin: str, stream: EventStream, source: str, now: int) -> None:
+        """Deliver the events that are in order, and request repair of any remaining gap."""
         for numbered in stream.ready():
             event = self._assembly.add(numbered)
             if event is not None:
                 self.counts["received"] += 1
                 self._deliver(event, now)
-        if stream.lacking:
-            self._repair.lack(origin, stream, teller, now)
+        if stream.has_gaps:
+            self._repair.lack(origin, stream, source, now)
         else:
             self._repair.stop(origin)
 
     # Repair.
 
-    def on_heads(self, heads: Heads, sender: str, now: int) -> None:
-        """Compare the latest events of a member with ours, and request what is missing here."""
-        for origin, boot, sequence in heads.heads:
+    def on_high_water_marks(self, marks: Heads, sender: str, now: int) -> None:
+        """Compare a peer's highest sequence numbers with the local streams, and repair any gaps."""
+        for origin, epoch, sequence in marks.heads:
             known = self._membership.get(origin)
             if known is None or origin == self._membership.me.name:
                 continue
-            stream = self._stream(known, boot)
-            if stream is not None and sequence > stream.greatest:
-                stream.hear_of(sequence)
+            stream = self._stream(known, epoch)
+            if stream is None:
+                continue
+            # A gap is not tracked if the repair table was full when the gap appeared.
+            if sequence > stream.highest or (stream.has_gaps and origin not in self._repair):
+                stream.observe(sequence)
                 self._repair.lack(origin, stream, sender, now)
 
-    def _give_up(self, origin: str, stream: EventStream, teller: str, now: int) -> None:
-        """Skip the missing events after a time-out, and go on with those that wait."""
+    def _give_up(self, origin: str, stream: EventStream, source: str, now: int) -> None:
+        """Skip the missing events after a repair timeout, and deliver the buffered events."""
         self._skip(origin, stream, None)
-        self._advance(origin, stream, teller, now)
+        self._advance(origin, stream, source, now)
 
     def _skip(self, origin: str, stream: EventStream, to: int | None) -> None:
-        """Skip missing events, and report their number as lost."""
+        """Skip missing events, and report them as lost."""
         missed = stream.skip(to)
         if missed:
             self._assembly.drop(origin)
-            self._lose(origin, missed)
+            self._report_lost(origin, missed)
 
-    def _lose(self, origin: str, missed: int) -> None:
+    def _report_lost(self, origin: str, missed: int) -> None:
         self.counts["lost"] += missed
-        self._lost(origin, missed)
+        self._on_lost(origin, missed)
 
-    def on_lacking(self, lacking: Lacking, asker: Claim) -> None:
-        """Send a member the events that it requests, as far as they are kept."""
-        if lacking.origin == self._membership.me.name:
+    def on_event_nack(self, nack: Lacking, requester: Claim) -> None:
+        """Retransmit the requested events that are still retained."""
+        if nack.origin == self._membership.me.name:
             stream: EventStream | None = self._own
         else:
-            stream = self._streams.get(lacking.origin)
-        if stream is None or stream.boot != lacking.boot:
+            stream = self._streams.get(nack.origin)
+        if stream is None or stream.epoch != nack.boot:
             return
         frames: list[bytes] = []
         if stream is self._own:
-            boot, base = self._bases.get(asker.name, (asker.epoch, stream.greatest))
-            owed = (base if boot == asker.epoch else stream.greatest) + 1
-            kept = next(iter(stream.kept), stream.greatest + 1)
-            if not lacking.numbers or lacking.numbers[0] < kept:
-                frames.append(encode_user(Begins(lacking.origin, lacking.boot, owed, kept)))
-        frames += [stream.kept[number] for number in lacking.numbers if number in stream.kept]
-        self._send_packed(asker, frames)
+            epoch, base = self._bases.get(requester.name, (requester.epoch, stream.highest))
+            first_owed = (base if epoch == requester.epoch else stream.highest) + 1
+            first_retained = next(iter(stream.retained), stream.highest + 1)
+            if not nack.numbers or nack.numbers[0] < first_retained:
+                frames.append(
+                    encode_user(Begins(nack.origin, nack.boot, first_owed, first_retained))
+                )
+        frames += [stream.retained[number] for number in nack.numbers if number in stream.retained]
+        self._send_packed(requester, frames)
 
     def _send_packed(self, to: Claim, frames: list[bytes]) -> None:
-        room = self._outbox.room + FRAME_BYTES
+        capacity = self._outbox.room + FRAME_BYTES
         batch: list[bytes] = []
         size = sent = 0
         for frame in frames:
-            if size + len(frame) > room:
+            if size + len(frame) > capacity:
                 self._outbox.send(to, *batch)
                 batch, size, sent = [], 0, sent + 1
                 if sent == REPAIR_DATAGRAMS:
@@ -439,61 +482,65 @@ class Broadcasts:
         if batch:
             self._outbox.send(to, *batch)
 
-    def on_begins(self, begins: Begins, sender: str, now: int) -> None:
-        """An origin said where its events begin for this member, and which it still keeps."""
-        stream = self._streams.get(begins.origin)
-        if sender != begins.origin or stream is None or stream.boot != begins.boot:
+    def on_stream_start(self, start: Begins, sender: str, now: int) -> None:
+        """Apply the origin's starting point for this member, and skip events no longer retained."""
+        stream = self._streams.get(start.origin)
+        if sender != start.origin or stream is None or stream.epoch != start.boot:
             return
         if stream.next is None:
-            stream.begin(begins.owed)
-        stream.hear_of(max(begins.owed, begins.kept) - 1)
-        while stream.next is not None and stream.next < begins.kept:
+            stream.begin(start.owed)
+        stream.observe(max(start.owed, start.kept) - 1)
+        while stream.next is not None and stream.next < start.kept:
             if stream.next not in stream.waiting:
-                self._skip(begins.origin, stream, begins.kept)
-            self._advance(begins.origin, stream, sender, now)
-        self._advance(begins.origin, stream, sender, now)
+                self._skip(start.origin, stream, start.kept)
+            self._advance(start.origin, stream, sender, now)
+        self._advance(start.origin, stream, sender, now)
 
-    # Members that come and go.
+    # Membership changes.
 
     def on_joined(self, name: str, epoch: int) -> None:
-        """Note our latest event for a member that joined: it is owed all later ones."""
-        if self._bases.get(name, (None, 0))[0] != epoch:  # the same boot is still owed the same
-            self._bases[name] = (epoch, self._own.greatest)
+        """Record where the local stream starts for a new member, which must get all later
+        events.
+        """
+        # A member that rejoins in the same epoch keeps its starting point.
+        if self._bases.get(name, (None, 0))[0] != epoch:
+            self._bases[name] = (epoch, self._own.highest)
         if len(self._bases) > 2 * len(self._membership) + 16:
             known = self._membership.get
             self._bases = {other: base for other, base in self._bases.items() if known(other)}
         if self._early:
-            self._timers.set("strangers", 0, self._listen)  # at once
+            # A deadline of 0 makes the timer fire on the next wake-up.
+            self._timers.set("strangers", 0, self._retry_unknown_origins)
 
-    def _listen(self, now: int) -> None:
-        """Take in the events whose origins were unknown when they arrived."""
-        early, self._early = self._early, OrderedDict()
-        for event, sender in early.values():
+    def _retry_unknown_origins(self, now: int) -> None:
+        """Process the buffered events whose origins were unknown on arrival."""
+        waiting, self._early = self._early, OrderedDict()
+        for event, sender in waiting.values():
             self.on_event(event, sender, now)
 
     def on_recovered(self, name: str) -> None:
-        """Send `Heads` to a member that recovered, for it may have missed events."""
-        back = self._membership.get(name)
-        if back is None or not (self._own.greatest or self._streams):
+        """Send `Heads` to a recovered member, which may have missed events."""
+        member = self._membership.get(name)
+        if member is None or not (self._own.highest or self._streams):
             return
-        chosen = self._random.randrange(len(self._membership)) < REMIND
-        if chosen or self._own.greatest:
-            self._outbox.send(back, self._heads())
+        chosen = self._random.randrange(len(self._membership)) < RECOVERY_SENDERS
+        if chosen or self._own.highest:
+            self._outbox.send(member, self._encode_high_water_marks())
 
     def _prune(self) -> None:
-        """Drop the streams of origins that are not listed any more."""
+        """Drop the streams of reaped origins once enough of them have accumulated."""
         if len(self._streams) > 2 * len(self._membership) + 16:
             for name in [name for name in self._streams if self._membership.get(name) is None]:
-                self._kept_bytes -= self._streams.pop(name).kept_bytes
+                self._kept_bytes -= self._streams.pop(name).retained_bytes
                 self._repair.stop(name)
                 self._assembly.drop(name)
 
     def check(self) -> None:
         for stream in self._streams.values():
             stream.check()
-        kept = sum(stream.kept_bytes for stream in self._streams.values())
-        assert kept == self._kept_bytes <= MAX_KEPT_BYTES, "the size of what is kept is off"
+        retained = sum(stream.retained_bytes for stream in self._streams.values())
+        assert retained == self._kept_bytes <= MAX_KEPT_BYTES, "invalid count of retained bytes"
         self._repair.check()
         self._assembly.check()
         self._bursts.check()
-        assert len(self._early) <= MAX_EARLY, "too many events of strangers wait"
+        assert len(self._early) <= MAX_EARLY, "too many events from unknown origins"

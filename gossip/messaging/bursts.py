@@ -1,13 +1,15 @@
-"""Sends what a user says in a burst, or at length: packed, at a limited pace, and only to some.
+"""Paced, batched delivery for large events and high event rates.
 
-A single event is passed on from member to member, which is fastest and survives loss. Many events a
-second, or the parts of a large one, would cost each member several copies of each. So their origin
-sends them itself: as many in a datagram as fit, to all members, or in a large cluster to `DIRECT`
-of them. Nobody passes them on; members that lack some learn of them by `Heads`, and ask.
+A single event is gossiped from member to member, which is fast and tolerates loss. For a rapid
+series of events, or the parts of a large event, gossip would send each member several copies of
+everything. The origin therefore sends such a *burst* directly, with as many events per datagram as
+fit. The burst goes to all members, or to `DIRECT` members in a large cluster. Receivers do not
+forward bursts. The remaining members discover the events through `Heads` and request them.
 
-A burst never fills the receive buffer of a member, where probes arrive as well. Its receivers tell
-what they have (`Taken`). So a member that gets little processor time slows the origin down, for
-`PATIENCE` at most, and loses nothing.
+Flow control keeps a burst from filling a receiver's socket buffer, which probes share. Receivers
+send cumulative acks (`Taken`), and the origin limits the number of unacknowledged datagrams. A
+receiver that is short of CPU time thus slows down the origin, for up to `BURST_ACK_TIMEOUT_NS`,
+instead of losing events.
 """
 
 from __future__ import annotations
@@ -22,34 +24,38 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .event_stream import EventStream
 
-PAUSE = 5 * MILLISECOND
-"""The time from one step to the next: as that from one push of data to the next. Events within it
-travel together."""
+STEP_INTERVAL_NS = 5 * MILLISECOND
+"""Time between send steps, equal to the default `Timing.push_delay`. Events published within a step
+are batched.
+"""
 
 DIRECT = 12
-"""The most members that a burst is sent to; others get it from these."""
+"""Maximum number of members that receive a burst directly. The rest fetch the events from them."""
 
-TO_ONE = 24
-"""The most datagrams to one member in a step: a quarter of what the receive buffer of a socket
-usually holds on Linux."""
+MAX_DATAGRAMS_PER_RECEIVER = 24
+"""Maximum number of datagrams per receiver and step: a quarter of a typical Linux receive
+buffer.
+"""
 
-TO_ALL = 96
-"""The most datagrams to all members in a step, which take some milliseconds to seal."""
+MAX_DATAGRAMS_PER_STEP = 96
+"""Maximum total number of datagrams per step. Encrypting this many takes a few milliseconds."""
 
-MADE_UP = 3
-"""The most steps that are made up for when one comes late, as on a busy machine."""
+MAX_CATCH_UP_STEPS = 3
+"""Maximum number of missed steps to make up for when the timer fires late on a busy host."""
 
 MAX_AHEAD = 128
-"""The most datagrams that a receiver has not told to have taken: so that the usual receive buffer
-holds them all, and probes besides."""
+"""Maximum number of unacknowledged datagrams. A typical receive buffer holds this many and still
+has space for probes.
+"""
 
-PATIENCE = 5 * SECOND
-"""How long to wait for a member that takes nothing: longer than it usually takes until a dead one
-is known to have failed. What it misses later may be lost to it."""
+BURST_ACK_TIMEOUT_NS = 5 * SECOND
+"""How long to wait for a receiver that makes no progress. This exceeds the usual time to detect a
+failed member. After the timeout, the receiver may lose events.
+"""
 
 
 class Bursts:
-    """Sends the events of this member that were not sent yet; `own` gives its stream."""
+    """Sends the unsent events of the local stream, which is returned by `own`."""
 
     def __init__(self, shared: Shared, own: Callable[[], EventStream]) -> None:
         self._membership = shared.membership
@@ -59,40 +65,46 @@ class Bursts:
         self._own = own
         self._receivers: dict[str, None] = {}
         self._taken: dict[str, tuple[int, int]] = {}
-        """The greatest number up to which each receiver has everything, and when that grew."""
+        """The highest sequence number acknowledged by each receiver, and when it last advanced."""
         self._due = 0
-        """When the next step should come."""
+        """Scheduled time of the next step."""
         self._ahead: deque[int] = deque()
-        """The last number in each datagram that not all receivers have taken."""
+        """The last sequence number in each datagram that some receiver has not acknowledged."""
         self.sent = 0
-        """The greatest number that was sent."""
+        """The highest sequence number sent so far."""
 
     @property
     def idle(self) -> bool:
-        """Whether all events were sent."""
-        return self.sent >= self._own().greatest
+        """Whether all events have been sent."""
+        return self.sent >= self._own().highest
 
-    def taken(self, now: int) -> int:
-        """The greatest number up to which all receivers have everything, but for those that have
-        taken nothing for long.
+    def acked_through(self, now: int) -> int:
+        """Return the highest sequence number acknowledged by all receivers that have not timed
+        out.
         """
-        late = now - PATIENCE
-        return min((number for number, at in self._taken.values() if at > late), default=self.sent)
+        cutoff = now - BURST_ACK_TIMEOUT_NS
+        return min(
+            (sequence for sequence, updated_at in self._taken.values() if updated_at > cutoff),
+            default=self.sent,
+        )
 
-    def on_taken(self, name: str, number: int, now: int) -> None:
-        """A receiver has all events up to this one."""
-        if name in self._taken and number > self._taken[name][0]:
-            self._taken[name] = (number, now)
+    def on_burst_ack(self, name: str, sequence: int, now: int) -> None:
+        """Record that receiver `name` has all events up to and including `sequence`."""
+        if name in self._taken and sequence > self._taken[name][0]:
+            self._taken[name] = (sequence, now)
 
-    def sent_alone(self, number: int) -> None:
-        """An event was not sent in a burst: receivers that have all before it do not tell."""
-        for name, (taken, at) in self._taken.items():
-            if taken == number - 1:
-                self._taken[name] = (number, at)
-        self.sent = number
+    def on_sent_individually(self, sequence: int) -> None:
+        """Record that event `sequence` was gossiped instead of being sent in a burst.
+
+        Such events are never acknowledged, so up-to-date receivers are assumed to have the event.
+        """
+        for name, (acked, updated_at) in self._taken.items():
+            if acked == sequence - 1:
+                self._taken[name] = (sequence, updated_at)
+        self.sent = sequence
 
     def send(self, now: int) -> None:
-        """Send what was not sent yet: now, or with the next step."""
+        """Start sending the unsent events, unless a step is already scheduled."""
         if "burst" not in self._timers:
             self._receivers = {}
             self._due = now
@@ -101,30 +113,38 @@ class Bursts:
     def _step(self, now: int) -> None:
         if self.idle:
             return
-        receivers = self._choose()
-        behind = {name: had for name, had in self._taken.items() if had[0] < self.sent}
-        self._taken = {each.name: behind.get(each.name, (self.sent, now)) for each in receivers}
+        receivers = self._choose_receivers()
+        lagging = {
+            name: progress for name, progress in self._taken.items() if progress[0] < self.sent
+        }
+        self._taken = {
+            member.name: lagging.get(member.name, (self.sent, now)) for member in receivers
+        }
         if not receivers:
-            self.sent = self._own().greatest
+            self.sent = self._own().highest
             return
-        taken = self.taken(now)
-        while self._ahead and self._ahead[0] <= taken:
+        acked = self.acked_through(now)
+        while self._ahead and self._ahead[0] <= acked:
             self._ahead.popleft()
-        steps = 1 + min(MADE_UP, (now - self._due) // PAUSE)
-        room = min(steps * min(TO_ONE, TO_ALL // len(receivers)), MAX_AHEAD - len(self._ahead))
-        for _ in range(room):
+        steps = 1 + min(MAX_CATCH_UP_STEPS, (now - self._due) // STEP_INTERVAL_NS)
+        budget = min(
+            steps * min(MAX_DATAGRAMS_PER_RECEIVER, MAX_DATAGRAMS_PER_STEP // len(receivers)),
+            MAX_AHEAD - len(self._ahead),
+        )
+        for _ in range(budget):
             batch = self._next_batch()
             if not batch:
                 break
             self._ahead.append(self.sent)
             for receiver in receivers:
                 self._outbox.send(receiver, *batch)
-        self._due = now + PAUSE
+        self._due = now + STEP_INTERVAL_NS
         self._timers.set("burst", self._due, self._step)
 
-    def _choose(self) -> list[Claim]:
-        """All other members; in a large cluster the same ones as in the last step, so that these
-        have everything.
+    def _choose_receivers(self) -> list[Claim]:
+        """Return all live peers, or a subset in a large cluster.
+
+        The subset stays the same from step to step, so that its members receive the complete burst.
         """
         others = self._membership.others()
         if len(others) <= DIRECT:
@@ -136,17 +156,17 @@ class Bursts:
         return chosen
 
     def _next_batch(self) -> list[bytes]:
-        """The next frames that fit into a datagram."""
-        own, room = self._own(), self._outbox.room + FRAME_BYTES
+        """Return as many unsent frames as fit in a datagram, and mark them as sent."""
+        own, capacity = self._own(), self._outbox.room + FRAME_BYTES
         batch: list[bytes] = []
         while not self.idle:
-            frame = own.kept[self.sent + 1]
-            room -= len(frame)
-            if room < 0:
+            frame = own.retained[self.sent + 1]
+            capacity -= len(frame)
+            if capacity < 0:
                 break
             batch.append(frame)
             self.sent += 1
         return batch
 
     def check(self) -> None:
-        assert self.idle or "burst" in self._timers, "no timer sends the rest of a burst"
+        assert self.idle or "burst" in self._timers, "unfinished burst has no timer"

@@ -1,11 +1,11 @@
-"""The events of one origin at another member: a reorder buffer that delivers each once, in order. A
-part of a large event is an event here.
+"""A reorder buffer that delivers the events of a single origin in order and without duplicates.
 
-`next` is the lowest number that was not delivered yet; it is None until the origin has said where
-the stream begins for this member. Early events wait. Delivered and waiting events are *kept* in
-their encoded form, for members that lack them.
+Each part of a large event counts as a separate event here. Events that arrive early wait in the
+buffer. Both delivered and waiting events are also retained in encoded form, so that they can be
+retransmitted to peers.
 
-This module knows no time and no network; `repair` decides which member to ask, and when to give up.
+This module has no timers and sends nothing. `gap_repair.py` decides where to request missing events
+and when to give up.
 """
 
 from __future__ import annotations
@@ -17,117 +17,128 @@ from sortedcontainers import SortedDict
 
 from coterie.gossip.wire.user_messages import Numbered, Part
 
-MAX_KEPT = 2048
-"""The most events of one origin that are kept: more than it may send in a gossip interval."""
+MAX_STREAM_EVENTS = 2048
+"""Maximum number of retained events per origin. This exceeds the origin's in-flight limit."""
 
-MAX_KEPT_BYTES = 512 * 1024
-"""The most bytes that are kept of one origin: more than it may send in a gossip interval."""
+MAX_STREAM_BYTES = 512 * 1024
+"""Maximum size of the retained events per origin. This exceeds the origin's in-flight limit."""
 
 MAX_WAITING = 256
-"""The most events of one origin that wait for earlier ones: three of the largest."""
+"""Maximum number of out-of-order events buffered per origin: enough for three maximum-size
+events.
+"""
 
-CALM = 5
-"""The most events of an origin in a gossip interval that are passed on one by one; further ones are
-a burst, which travels packed and without detours: see `bursts`."""
+BURST_THRESHOLD = 5
+"""Maximum number of events per origin and gossip interval that are gossiped individually. Further
+events are batched and sent directly (see `bursts.py`).
+"""
 
 
 @dataclass(slots=True)
 class EventStream:
-    """What is known of one boot of an origin."""
+    """The events of an origin in a single epoch."""
 
-    boot: int
+    epoch: int
     next: int | None = None
-    greatest: int = 0
-    """The greatest number that is known to exist."""
-    kept: SortedDict[int, bytes] = field(default_factory=SortedDict)
-    kept_bytes: int = 0
+    """The next sequence number to deliver, or None until the start of the stream is known."""
+    highest: int = 0
+    """The highest sequence number known to exist."""
+    retained: SortedDict[int, bytes] = field(default_factory=SortedDict)
+    retained_bytes: int = 0
     waiting: dict[int, Numbered] = field(default_factory=dict)
     _interval: int = 0
-    """The latest gossip interval in which events came, and how many in it and in the one before."""
-    _came: tuple[int, int] = (0, 0)
+    """Index of the last gossip interval in which an event arrived."""
+    _arrivals: tuple[int, int] = (0, 0)
+    """Number of arrivals in `_interval` and in the preceding interval."""
 
     @property
-    def lacking(self) -> bool:
-        """Whether known events are missing, or the beginning is unknown."""
-        return self.next is None or self.next <= self.greatest
+    def has_gaps(self) -> bool:
+        """Whether any known event is missing, or the start of the stream is unknown."""
+        return self.next is None or self.next <= self.highest
 
-    def is_news(self, sequence: int) -> bool:
-        """Whether this event is neither delivered nor waiting."""
+    def is_new(self, sequence: int) -> bool:
+        """Return whether event `sequence` has been neither delivered nor buffered."""
         return sequence not in self.waiting and (self.next is None or sequence >= self.next)
 
-    def hear_of(self, sequence: int) -> None:
-        """Note that an event with this number exists."""
-        self.greatest = max(self.greatest, sequence)
+    def observe(self, sequence: int) -> None:
+        """Record that event `sequence` exists."""
+        self.highest = max(self.highest, sequence)
 
     def is_burst(self, interval: int) -> bool:
-        """Count an event that comes in the gossip interval of this number; True when there were too
-        many lately to pass on each.
+        """Count an arrival in gossip interval `interval`, and return whether it is part of a
+        burst.
         """
-        now, before = self._came
+        current, previous = self._arrivals
         if interval != self._interval:
-            now, before = 0, now if interval == self._interval + 1 else 0
+            current, previous = 0, current if interval == self._interval + 1 else 0
             self._interval = interval
-        self._came = now + 1, before
-        return now >= CALM or before > CALM
+        self._arrivals = current + 1, previous
+        return current >= BURST_THRESHOLD or previous > BURST_THRESHOLD
 
-    def take(self, event: Numbered, frame: bytes) -> bool:
-        """Add a new event. False when there is no room: too many earlier ones wait."""
-        self.hear_of(event.last if isinstance(event, Part) else event.sequence)
+    def add(self, event: Numbered, frame: bytes) -> bool:
+        """Buffer a new event. Return False if the buffer is full of earlier events."""
+        self.observe(event.last if isinstance(event, Part) else event.sequence)
         if event.sequence != self.next and len(self.waiting) >= MAX_WAITING:
             furthest = max(self.waiting)
             if event.sequence > furthest:
                 return False
-            del self.waiting[furthest]  # it will be asked for again, when its turn comes
+            # Gap repair requests the evicted event again later.
+            del self.waiting[furthest]
         self.waiting[event.sequence] = event
-        self.keep(event.sequence, frame)
+        self.retain(event.sequence, frame)
         return True
 
-    def keep(self, sequence: int, frame: bytes) -> None:
-        """Keep an event for members that lack it."""
-        self.kept_bytes += len(frame) - len(self.kept.get(sequence, b""))  # it may come again
-        self.kept[sequence] = frame
-        while len(self.kept) > MAX_KEPT or self.kept_bytes > MAX_KEPT_BYTES:
-            self.kept_bytes -= len(self.kept.popitem(0)[1])
+    def retain(self, sequence: int, frame: bytes) -> None:
+        """Retain an encoded event for retransmission, evicting the oldest events if necessary."""
+        # An event that was evicted from the reorder buffer may already be retained.
+        self.retained_bytes += len(frame) - len(self.retained.get(sequence, b""))
+        self.retained[sequence] = frame
+        while len(self.retained) > MAX_STREAM_EVENTS or self.retained_bytes > MAX_STREAM_BYTES:
+            self.retained_bytes -= len(self.retained.popitem(0)[1])
 
     def begin(self, sequence: int) -> None:
-        """Begin the stream with this event; earlier ones are not meant for this member."""
+        """Start the stream at `sequence`, and discard buffered events from before the start."""
         if self.next is None:
             self.next = sequence
-            self.greatest = max(self.greatest, sequence - 1)
-            self.waiting = {at: event for at, event in self.waiting.items() if at >= sequence}
+            self.highest = max(self.highest, sequence - 1)
+            self.waiting = {
+                number: event for number, event in self.waiting.items() if number >= sequence
+            }
 
     def ready(self) -> Iterator[Numbered]:
-        """Take the events that can be delivered now, in order."""
+        """Remove and yield the events that are deliverable, in order."""
         while self.next is not None and self.next in self.waiting:
             event = self.waiting.pop(self.next)
             self.next += 1
             yield event
 
     def missing(self, limit: int) -> tuple[int, ...]:
-        """The lowest missing numbers."""
+        """Return the lowest missing sequence numbers, at most `limit` of them."""
         found: list[int] = []
         if self.next is not None:
-            at = self.next
-            while at <= self.greatest and len(found) < limit:
-                if at not in self.waiting:
-                    found.append(at)
-                at += 1
+            number = self.next
+            while number <= self.highest and len(found) < limit:
+                if number not in self.waiting:
+                    found.append(number)
+                number += 1
         return tuple(found)
 
     def skip(self, to: int | None = None) -> int:
-        """Give up the missing events before `to`, or before the next one that waits; returns their
-        number.
+        """Skip missing events up to `to` or the first buffered event, and return the number
+        skipped.
         """
         begin = 1 if self.next is None else self.next
-        following = min(self.waiting, default=self.greatest + 1)
+        following = min(self.waiting, default=self.highest + 1)
         target = following if to is None else min(to, following)
         self.next = max(begin, target)
-        self.greatest = max(self.greatest, self.next - 1)
+        self.highest = max(self.highest, self.next - 1)
         return self.next - begin
 
     def check(self) -> None:
-        assert len(self.kept) <= MAX_KEPT, "too many events are kept"
-        assert self.kept_bytes == sum(map(len, self.kept.values())), "their size is out of step"
-        assert len(self.waiting) <= MAX_WAITING, "too many events wait"
-        assert self.next is None or self.next not in self.waiting, "an event was not delivered"
-        assert self.next is None or self.next <= self.greatest + 1, "delivered beyond what there is"
+        assert len(self.retained) <= MAX_STREAM_EVENTS, "too many retained events"
+        assert self.retained_bytes == sum(map(len, self.retained.values())), (
+            "invalid count of retained bytes"
+        )
+        assert len(self.waiting) <= MAX_WAITING, "too many buffered events"
+        assert self.next is None or self.next not in self.waiting, "undelivered in-order event"
+        assert self.next is None or self.next <= self.highest + 1, "delivered past the last event"

@@ -1,8 +1,9 @@
-"""Repair of event streams: requests for missing events, and when to give them up.
+"""Gap repair: requests missing events, and gives up after a timeout.
 
-The member that announced the events is asked first, for it has them; then the origin and other
-members in turn. Only the origin knows where a stream begins. Requests go on as long as events come
-in; after `PATIENCE` without any, the missing ones are given up.
+The first request goes to the member that advertised the events, because that member has them.
+Retries alternate between the origin and random members. While the start of a stream is unknown, all
+requests go to the origin, which alone knows the start. Repair continues as long as it makes
+progress. After `REPAIR_TIMEOUT_INTERVALS` without progress, the missing events are skipped.
 """
 
 from __future__ import annotations
@@ -16,40 +17,46 @@ from coterie.gossip.wire.user_messages import Lacking, encode_user
 
 from .event_stream import EventStream
 
-PATIENCE = 25
-"""The gossip intervals without progress after which missing events are given up."""
+REPAIR_TIMEOUT_INTERVALS = 25
+"""Number of gossip intervals without progress after which missing events are considered lost."""
 
 MAX_GAPS = 64
-"""The most origins that are repaired at the same time. It also bounds the buffer of early events,
+"""Maximum number of streams under repair. This also bounds the total number of out-of-order events
 to `MAX_GAPS` times `MAX_WAITING`.
 """
 
-ASKED = 32
-"""The most events in one request: their datagrams fit the default receive buffer of a socket. When
-all have come, the next request follows at once."""
+MAX_EVENTS_PER_NACK = 32
+"""Maximum number of events per request, chosen so that the response fits in a default socket
+receive buffer. The next request is sent as soon as a full batch has arrived.
+"""
 
 
 @dataclass(slots=True)
 class Gap:
-    """The missing events of one origin."""
+    """The repair state of a stream."""
 
-    teller: str
+    source: str
+    """The member that revealed the gap."""
     since: int
+    """Time of the last progress."""
     due: int
-    at: int
-    """The lowest missing number at the last progress; 0 while the beginning is unknown."""
-    tries: int = 0
-    asked: tuple[int, ...] = ()
+    lowest_missing: int
+    """The lowest missing sequence number as of `since`, or 0 if the stream's start is unknown."""
+    attempts: int = 0
+    requested: tuple[int, ...] = ()
 
 
 class Repair:
-    """Requests what `streams` lack; `give_up(origin, stream, teller, now)` ends a repair."""
+    """Requests the events missing from `streams`.
+
+    `on_timeout(origin, stream, source, now)` is called when a repair is abandoned.
+    """
 
     def __init__(
         self,
         shared: Shared,
         streams: Mapping[str, EventStream],
-        give_up: Callable[[str, EventStream, str, int], None],
+        on_timeout: Callable[[str, EventStream, str, int], None],
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
@@ -57,76 +64,78 @@ class Repair:
         self._random = shared.random.stream("repair")
         self._outbox = shared.outbox
         self._streams = streams
-        self._give_up = give_up
+        self._on_timeout = on_timeout
         self._gaps: dict[str, Gap] = {}
 
-    def has_room(self, origin: str) -> bool:
-        """Whether events of this origin may wait for others."""
+    def __contains__(self, origin: str) -> bool:
+        return origin in self._gaps
+
+    def has_capacity(self, origin: str) -> bool:
+        """Return whether out-of-order events from `origin` may be buffered."""
         return origin in self._gaps or len(self._gaps) < MAX_GAPS
 
-    def asked_for(self, origin: str, sequence: int) -> bool:
+    def was_requested(self, origin: str, sequence: int) -> bool:
         gap = self._gaps.get(origin)
-        return gap is not None and sequence in gap.asked
+        return gap is not None and sequence in gap.requested
 
-    def lack(self, origin: str, stream: EventStream, teller: str, now: int) -> None:
-        """Request missing events of this origin, if they have not come after a moment."""
-        gap, at = self._gaps.get(origin), stream.next or 0
+    def lack(self, origin: str, stream: EventStream, source: str, now: int) -> None:
+        """Schedule a request for the missing events of `origin`, after a short reordering delay."""
+        gap, lowest_missing = self._gaps.get(origin), stream.next or 0
         interval = self._timing.gossip_interval
         if gap is None:
             if len(self._gaps) >= MAX_GAPS:
                 return
-            # The beginning comes only from the origin, and only on request: do not wait for it.
-            pause = interval // 4 if at else min(self._timing.push_delay, interval)
-            self._gaps[origin] = Gap(teller, now, now + pause, at)
-        elif gap.at != at:  # what was asked for comes in: ask for the rest sooner
-            gap.at, gap.since, gap.tries = at, now, 0
-            whole = len(gap.asked) == ASKED and at > gap.asked[-1]
-            gap.due = now if whole else now + interval // 4
-        self._plan()
+            # The origin sends the start of the stream only on request, so waiting cannot help.
+            delay = interval // 4 if lowest_missing else min(self._timing.push_delay, interval)
+            self._gaps[origin] = Gap(source, now, now + delay, lowest_missing)
+        elif gap.lowest_missing != lowest_missing:
+            # The repair is making progress, so reset the timeout and request the rest sooner.
+            gap.lowest_missing, gap.since, gap.attempts = lowest_missing, now, 0
+            batch_complete = (
+                len(gap.requested) == MAX_EVENTS_PER_NACK and lowest_missing > gap.requested[-1]
+            )
+            gap.due = now if batch_complete else now + interval // 4
+        self._schedule()
 
     def stop(self, origin: str) -> None:
-        """Nothing of this origin is missing any more."""
+        """Stop repairing the stream of `origin`."""
         self._gaps.pop(origin, None)
 
-    def _plan(self) -> None:
+    def _schedule(self) -> None:
         if self._gaps:
             due = min(gap.due for gap in self._gaps.values())
-            self._timers.set("missing events", due, self._ask)
+            self._timers.set("missing events", due, self._send_requests)
 
-    def _ask(self, now: int) -> None:
-        """Request the missing events that are due, or give them up."""
+    def _send_requests(self, now: int) -> None:
+        """Send the requests that are due, and abandon the repairs that have timed out."""
         for origin, gap in list(self._gaps.items()):
             if gap.due > now:
                 continue
             stream = self._streams[origin]
-            if now - gap.since > PATIENCE * self._timing.gossip_interval:
+            if now - gap.since > REPAIR_TIMEOUT_INTERVALS * self._timing.gossip_interval:
                 del self._gaps[origin]
-                self._give_up(origin, stream, gap.teller, now)
+                self._on_timeout(origin, stream, gap.source, now)
                 continue
-            asked = self._whom(origin, stream, gap)
-            if asked is not None:
-                gap.asked = stream.missing(ASKED)
-                frame = encode_user(Lacking(origin, stream.boot, gap.asked))
-                self._outbox.send(asked, frame)
-            gap.tries += 1
+            target = self._choose_target(origin, stream, gap)
+            if target is not None:
+                gap.requested = stream.missing(MAX_EVENTS_PER_NACK)
+                frame = encode_user(Lacking(origin, stream.epoch, gap.requested))
+                self._outbox.send(target, frame)
+            gap.attempts += 1
             gap.due = now + self._timing.gossip_interval
-        self._plan()
+        self._schedule()
 
-    def _whom(self, origin: str, stream: EventStream, gap: Gap) -> Claim | None:
-        """The member to ask: first the one that told of the events, then the origin and others in
-        turn.
-        """
-        if stream.next is None or gap.tries % 2:
+    def _choose_target(self, origin: str, stream: EventStream, gap: Gap) -> Claim | None:
+        """Return the member to ask: first the gap's source, then the origin or a random member."""
+        if stream.next is None or gap.attempts % 2:
             return self._membership.get(origin)
-        if gap.tries == 0:
-            return self._membership.get(gap.teller)
+        if gap.attempts == 0:
+            return self._membership.get(gap.source)
         others = self._membership.others()
         return self._random.choice(others) if others else None
 
     def check(self) -> None:
-        assert len(self._gaps) <= MAX_GAPS, "too many origins are asked for"
-        assert not self._gaps or "missing events" in self._timers, (
-            "no timer requests what is missing"
-        )
+        assert len(self._gaps) <= MAX_GAPS, "too many streams under repair"
+        assert not self._gaps or "missing events" in self._timers, "pending repairs have no timer"
         for name, stream in self._streams.items():
-            assert not stream.waiting or name in self._gaps, f"no request for events of {name}"
+            assert not stream.waiting or name in self._gaps, f"gap from {name} is not under repair"

@@ -1,17 +1,18 @@
-"""Queries to the users of many members, and their answers.
+"""Queries: requests to the applications of many members, and their responses.
 
-A query travels as an event (`broadcasts`). Each member decides by itself whether the filter selects
-it. Its user answers, or the member says that it has no handler. So the asker knows when all running
-members have answered, and need not wait for the time-out.
+A query is broadcast like an event (see `broadcasts.py`), and each member evaluates the query's
+filter locally. A selected member either sends its application's response or reports that no handler
+exists. The requester can therefore finish as soon as all live members have responded, without
+waiting for the timeout.
 
-*Answers* go to the asker directly, and through as many relays as the query asked for. They are sent
-again, from the second time on through one relay at least, until the asker acknowledges them
-(`Answered`) or the time is up. So neither loss nor a link that is down in one direction loses an
-answer. A relay forwards each datagram once, and only from the author of the answer to a member: no
-answer is multiplied on its way.
+A response goes directly to the requester, and additionally through the number of relays that the
+query specifies. The response is retransmitted until the requester acknowledges it (`Answered`), the
+query expires or the retry limit is reached. Retransmissions use at least one relay, so a response
+survives both packet loss and a one-way link failure. A relay forwards a response only from its
+author and only to a live member, which prevents amplification.
 
-A query that names its members goes straight to these, as a call (`calls.py`). Nobody else gets a
-datagram of it or of the answers, and both may be large.
+A *direct* query, which names its targets, is sent to each target as an RPC (see `gossip/rpc.py`).
+Uninvolved members see no traffic, and both the request and the responses may be large.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from typing import Any
 
 import msgpack
 
-from coterie.gossip import rpc as calls
+from coterie.gossip import rpc
 from coterie.gossip.effects import QueryAnswered, QueryAsked, QueryDone, QueryId, UserEffect
 from coterie.gossip.member import Claim, public_key
 from coterie.gossip.peer_context import Shared
@@ -44,69 +45,70 @@ from coterie.gossip.wire.user_messages import (
 from .broadcasts import TooManyEvents
 
 MAX_OPEN = 64
-"""The most open queries of this member."""
+"""Maximum number of open local queries."""
 
 MAX_ASKED = 512
-"""The most queries of others that wait for our user; beyond that the oldest is given up."""
+"""Maximum number of queries awaiting the application's response. The oldest is evicted first."""
 
 MAX_UNACKED = 512
-"""The most answers of ours that are not acknowledged; beyond that the oldest is given up."""
+"""Maximum number of unacknowledged responses. The oldest is evicted first."""
 
-MAX_TRIES = 6
-"""The most times that an answer is sent. The pause doubles each time, from a quarter of a gossip
-interval to eight of them.
+MAX_RESPONSE_ATTEMPTS = 6
+"""Maximum number of transmissions of a response. The retry interval doubles each time, from a
+quarter of a gossip interval to eight intervals.
 """
 
 
-CALL = 1
-"""The kind of calls that are queries."""
+QUERY_RPC_KIND = 1
 
 FIRST_CALL = 2**62
-"""Queries that are calls have greater numbers than events, and count down."""
+"""Direct queries are numbered above this value, counting down. Events are numbered below it."""
 
 
 @dataclass(slots=True)
-class Open:
-    """A query of ours."""
+class OpenQuery:
+    """A local query that is collecting responses."""
 
     expected: dict[str, None]
-    """The selected members that ran when it was sent, and have not answered."""
+    """The selected members that were live when the query was sent and have not responded yet."""
     answered: dict[str, None]
-    calls: list[int]
-    """The numbers of the calls by which it went to its members."""
+    rpc_ids: list[int]
+    """The RPCs that carry a direct query."""
 
 
 @dataclass(slots=True)
-class Asked:
-    """A query of another member that waits for our user."""
+class IncomingQuery:
+    """A received query that awaits the application's response."""
 
-    until: int
+    deadline: int
     relays: int = 0
-    answer: calls.Answer | None = None
-    """Replies to it, if it came as a call."""
+    respond: rpc.Answer | None = None
+    """Sends the RPC response, if the query arrived as an RPC."""
     is_direct: bool = False
 
 
 @dataclass(slots=True)
-class Reply:
-    """An answer of ours that the asker may not have."""
+class UnackedResponse:
+    """A sent response that the requester has not acknowledged yet."""
 
     frame: bytes
     relays: int
-    until: int
+    deadline: int
     due: int
-    tries: int = 0
+    attempts: int = 0
 
 
 class Queries:
-    """Asks, and answers; `emit` tells users, `decode` turns a payload into a value or None when it
-    is none.
+    """Sends queries and responses.
+
+    `emit` delivers an effect to the application. `decode` returns a payload's value in a 1-tuple,
+    or None if the payload is malformed.
     """
 
     def __init__(
         self,
         shared: Shared,
-        calls: calls.Calls,
+        rpc_endpoint: rpc.Calls,
         *,
         emit: Callable[[UserEffect], None],
         decode: Callable[[bytes], tuple[Any] | None],
@@ -117,72 +119,79 @@ class Queries:
         self._timers = shared.timers.scope(Queries)
         self._random = shared.random.stream("queries")
         self._outbox = shared.outbox
-        self._calls = calls
-        calls.handlers[CALL] = self._on_call
+        self._rpc = rpc_endpoint
+        rpc_endpoint.handlers[QUERY_RPC_KIND] = self._on_rpc_request
         self._emit = emit
         self._decode = decode
         self._counts = counts
-        self._open: dict[int, Open] = {}
-        """By number: it is never used again within a process, also if its boot is renumbered."""
+        self._open: dict[int, OpenQuery] = {}
+        """Open queries by number. A process never reuses a number, even if its epoch changes."""
         self._number = MAX_SEQUENCE
-        """The last number of a query that is no event: these count down, and events count up."""
-        self._asked: OrderedDict[QueryId, Asked] = OrderedDict()
-        self._unacked: OrderedDict[QueryId, Reply] = OrderedDict()
+        """The number of the last direct query. Direct queries count down, while events count up."""
+        self._asked: OrderedDict[QueryId, IncomingQuery] = OrderedDict()
+        self._unacked: OrderedDict[QueryId, UnackedResponse] = OrderedDict()
 
-    # Asking.
+    # Sending queries.
 
-    def admit(self) -> None:
-        """`TooManyEvents` when no further query can be open."""
+    def check_capacity(self) -> None:
+        """Raise `TooManyEvents` if the limit on open queries has been reached."""
         if len(self._open) >= MAX_OPEN:
-            raise TooManyEvents(f"more than {MAX_OPEN} queries are open")
+            raise TooManyEvents(
+                f"cannot send query: {MAX_OPEN} queries are open, which is the limit"
+            )
 
-    def opened(self, query: Query, now: int) -> None:
-        """A query of ours is about to be sent."""
-        me, meant = self._membership.me, query.where
-        there = [me, *self._membership.others()]
+    def on_publish(self, query: Query, now: int) -> None:
+        """Start collecting responses for a `query` that is about to be broadcast."""
+        me, query_filter = self._membership.me, query.where
+        members = [me, *self._membership.others()]
         tags = self._membership.tags
-        expected = [c.name for c in there if meant.selects(c.name, dict(tags.of(c)))]
+        expected = [c.name for c in members if query_filter.selects(c.name, dict(tags.of(c)))]
         self._begin(query.sequence, expected, now + query.timeout * MILLISECOND)
 
-    def _begin(self, number: int, expected: Iterable[str], until: int) -> Open:
+    def _begin(self, number: int, expected: Iterable[str], deadline: int) -> OpenQuery:
         self._counts["queries sent"] += 1
-        self._open[number] = open_ = Open(dict.fromkeys(expected), {}, [])
-        self._timers.set(("query", number), until, lambda _: self._close(number))
-        return open_
+        self._open[number] = open_query = OpenQuery(dict.fromkeys(expected), {}, [])
+        self._timers.set(("query", number), deadline, lambda _: self._close(number))
+        return open_query
 
-    def may_call(self, where: Where) -> bool:
-        """Whether a query names its members, and all of these take calls: those of the first
-        releases do not.
+    def can_send_direct(self, where: Where) -> bool:
+        """Return whether `where` selects only by name, and all named members support RPCs.
+
+        Members that run the earliest releases do not support RPCs.
         """
         if not where.names or where.conditions:
             return False
         known = map(self._membership.get, where.names)
         return all(claim is None or public_key(claim.more) for claim in known)
 
-    def call(self, names: Iterable[str], topic: str, payload: bytes, until: int, now: int) -> int:
-        """Ask those of these members that run; the number of the query."""
+    def send_direct(
+        self, names: Iterable[str], topic: str, payload: bytes, deadline: int, now: int
+    ) -> int:
+        """Send a query to the live members among `names`, and return the query's number."""
         me = self._membership.me
-        running = {each.name: each for each in (me, *self._membership.others())}
+        running = {member.name: member for member in (me, *self._membership.others())}
         expected = [running[name] for name in dict.fromkeys(names) if name in running]
         self._number -= 1
         number = self._number
-        open_ = self._begin(number, [each.name for each in expected], until)
-        for each in expected:
-            if each is me:
-                self._ask_user(
+        open_query = self._begin(number, [member.name for member in expected], deadline)
+        for member in expected:
+            if member is me:
+                self._deliver(
                     QueryId(me.name, me.epoch, number),
                     topic,
                     payload,
-                    Asked(until, is_direct=True),
+                    IncomingQuery(deadline, is_direct=True),
                     now,
                 )
             else:
                 body = msgpack.packb((number, topic, payload))
-                then = partial(self._replied, number, each.name)
-                open_.calls.append(self._calls.call(each, CALL, body, until, now, then))
+                on_response = partial(self._on_rpc_response, number, member.name)
+                open_query.rpc_ids.append(
+                    self._rpc.call(member, QUERY_RPC_KIND, body, deadline, now, on_response)
+                )
         return number
 
-    def _replied(self, number: int, name: str, body: bytes | None, _: int) -> None:
+    def _on_rpc_response(self, number: int, name: str, body: bytes | None, _: int) -> None:
         if body is not None:
             me = self._membership.me
             self._take(Answer(me.name, me.epoch, number, name, body or None))
@@ -193,172 +202,177 @@ class Queries:
         self._emit(QueryDone(number, silent))
 
     def cancel(self, number: int) -> None:
-        """Forget our query of this number; its answers are dropped from now on."""
-        open_ = self._open.pop(number, None)
-        if open_ is not None:
+        """Cancel query `number`. Later responses are dropped."""
+        open_query = self._open.pop(number, None)
+        if open_query is not None:
             self._timers.stop(("query", number))
-            for call in open_.calls:
-                self._calls.cancel(call)
+            for rpc_id in open_query.rpc_ids:
+                self._rpc.cancel(rpc_id)
 
-    def _take(self, answer: Answer) -> None:
-        """Take in an answer to a query of ours."""
-        open_ = self._open.get(answer.sequence)
-        if open_ is None:
+    def _take(self, response: Answer) -> None:
+        """Record a response to a local query and deliver it, unless it is late or a duplicate."""
+        open_query = self._open.get(response.sequence)
+        if open_query is None:
             self._counts["late answers"] += 1
             return
-        if answer.responder in open_.answered:
+        if response.responder in open_query.answered:
             self._counts["known answers"] += 1
             return
-        value = None if answer.payload is None else self._decode(answer.payload)
-        if answer.payload is not None and value is None:
+        value = None if response.payload is None else self._decode(response.payload)
+        if response.payload is not None and value is None:
             self._counts["malformed"] += 1
             return
-        open_.answered[answer.responder] = None
-        open_.expected.pop(answer.responder, None)
+        open_query.answered[response.responder] = None
+        open_query.expected.pop(response.responder, None)
         if value is not None:
             self._counts["answers"] += 1
-            self._emit(QueryAnswered(answer.sequence, answer.responder, value[0]))
-        self._look(answer.sequence, open_)
+            self._emit(QueryAnswered(response.sequence, response.responder, value[0]))
+        self._look(response.sequence, open_query)
 
-    def _look(self, number: int, open_: Open) -> None:
-        """Close a query when no running member is left that has to answer."""
-        known = map(self._membership.get, open_.expected)
+    def _look(self, number: int, open_query: OpenQuery) -> None:
+        """Close the query if no live member still owes a response."""
+        known = map(self._membership.get, open_query.expected)
         if not any(claim is not None and claim.state.running for claim in known):
             self._close(number)
 
-    def on_gone(self) -> None:
-        """A member is gone: close the queries that waited only for its answer."""
-        for number, open_ in list(self._open.items()):
-            self._look(number, open_)
+    def close_completed(self) -> None:
+        """Close every query for which no live member still owes a response."""
+        for number, open_query in list(self._open.items()):
+            self._look(number, open_query)
 
-    # Answering.
+    # Responding to queries.
 
     def on_query(self, query: Query, now: int) -> None:
-        """Pass a query on to our user, if it selects this member."""
+        """Deliver a broadcast query to the application if its filter selects this member."""
         me = self._membership.me
         if query.where.selects(me.name, dict(self._membership.tags.of(me))):
-            number = QueryId(query.origin, query.boot, query.sequence)
-            asked = Asked(now + query.timeout * MILLISECOND, query.relays)
-            self._ask_user(number, query.topic, query.payload, asked, now)
+            query_id = QueryId(query.origin, query.boot, query.sequence)
+            incoming = IncomingQuery(now + query.timeout * MILLISECOND, query.relays)
+            self._deliver(query_id, query.topic, query.payload, incoming, now)
 
-    def _on_call(
-        self, caller: Claim, body: bytes, until: int, answer: calls.Answer, now: int
+    def _on_rpc_request(
+        self, caller: Claim, body: bytes, deadline: int, respond: rpc.Answer, now: int
     ) -> None:
-        """Pass a query to this member on to our user."""
+        """Deliver a direct query to the application."""
         try:
-            asked, topic, payload = msgpack.unpackb(body)
+            sequence, topic, payload = msgpack.unpackb(body)
         except (ValueError, TypeError, msgpack.UnpackException):
-            asked = topic = payload = None
-        if type(asked) is not int or not is_topic(topic) or type(payload) is not bytes:
+            sequence = topic = payload = None
+        if type(sequence) is not int or not is_topic(topic) or type(payload) is not bytes:
             self._counts["malformed"] += 1
             return
-        number = QueryId(caller.name, caller.epoch, asked)
-        self._ask_user(number, topic, payload, Asked(until, 0, answer, is_direct=True), now)
+        query_id = QueryId(caller.name, caller.epoch, sequence)
+        self._deliver(
+            query_id, topic, payload, IncomingQuery(deadline, 0, respond, is_direct=True), now
+        )
 
-    def _ask_user(
-        self, number: QueryId, topic: str, payload: bytes, asked: Asked, now: int
+    def _deliver(
+        self, query_id: QueryId, topic: str, payload: bytes, incoming: IncomingQuery, now: int
     ) -> None:
         value = self._decode(payload)
         if value is None:
             self._counts["malformed"] += 1
             return
         self._counts["queries received"] += 1
-        self._asked[number] = asked
+        self._asked[query_id] = incoming
         if len(self._asked) > MAX_ASKED:
             self._asked.popitem(last=False)
             self._counts["queries given up"] += 1
-        self._emit(QueryAsked(number, topic, value[0], asked.until - now))
+        self._emit(QueryAsked(query_id, topic, value[0], incoming.deadline - now))
 
-    def room_for(self, number: QueryId) -> int:
-        """The most bytes of an answer to this query."""
-        asked = self._asked.get(number)
-        return MAX_DIRECT_PAYLOAD if asked is not None and asked.is_direct else MAX_PAYLOAD
+    def max_response_bytes(self, query_id: QueryId) -> int:
+        """Return the maximum encoded size of a response to `query_id`."""
+        incoming = self._asked.get(query_id)
+        return MAX_DIRECT_PAYLOAD if incoming is not None and incoming.is_direct else MAX_PAYLOAD
 
-    def answer(self, number: QueryId, payload: bytes | None, now: int) -> bool:
-        """Answer a query; None says that there is no handler. False when its time is up, or it was
-        answered.
+    def answer(self, query_id: QueryId, payload: bytes | None, now: int) -> bool:
+        """Respond to a query. A `payload` of None reports that there is no handler.
+
+        Return False if the query has expired or has already been answered.
         """
-        asked = self._asked.pop(number, None)
-        if asked is None or asked.until <= now:
+        incoming = self._asked.pop(query_id, None)
+        if incoming is None or incoming.deadline <= now:
             self._counts["late answers"] += 1
             return False
-        if asked.answer is not None:
-            asked.answer(payload or b"", now)
+        if incoming.respond is not None:
+            incoming.respond(payload or b"", now)
             return True
         me = self._membership.me
-        answer = Answer(*number, me.name, payload)
-        if number.asker == me.name:
-            self._take(answer)
+        response = Answer(*query_id, me.name, payload)
+        if query_id.asker == me.name:
+            self._take(response)
             return True
-        self._unacked[number] = reply = Reply(encode_user(answer), asked.relays, asked.until, now)
+        self._unacked[query_id] = unacked = UnackedResponse(
+            encode_user(response), incoming.relays, incoming.deadline, now
+        )
         if len(self._unacked) > MAX_UNACKED:
             self._unacked.popitem(last=False)
             self._counts["answers given up"] += 1
-        self._send(number, reply, now)
-        self._plan()
+        self._send(query_id, unacked, now)
+        self._schedule_retransmit()
         return True
 
-    def _send(self, number: QueryId, reply: Reply, now: int) -> None:
-        asker = self._membership.get(number.asker)
-        if asker is not None and asker.epoch == number.boot:
-            self._outbox.send(asker, reply.frame)
-            others = [o for o in self._membership.others() if o.name != number.asker]
-            through = max(reply.relays, min(reply.tries, 1))
-            for relay in self._random.sample(others, min(through, len(others))):
-                self._outbox.send(relay, reply.frame)
-        reply.due = now + (self._timing.gossip_interval << reply.tries) // 4
-        reply.tries += 1
+    def _send(self, query_id: QueryId, unacked: UnackedResponse, now: int) -> None:
+        asker = self._membership.get(query_id.asker)
+        if asker is not None and asker.epoch == query_id.boot:
+            self._outbox.send(asker, unacked.frame)
+            others = [o for o in self._membership.others() if o.name != query_id.asker]
+            relay_count = max(unacked.relays, min(unacked.attempts, 1))
+            for relay in self._random.sample(others, min(relay_count, len(others))):
+                self._outbox.send(relay, unacked.frame)
+        unacked.due = now + (self._timing.gossip_interval << unacked.attempts) // 4
+        unacked.attempts += 1
 
-    def _plan(self) -> None:
+    def _schedule_retransmit(self) -> None:
         if self._unacked:
-            due = min(reply.due for reply in self._unacked.values())
-            self._timers.set("answers", due, self._again)
+            due = min(unacked.due for unacked in self._unacked.values())
+            self._timers.set("answers", due, self._retransmit)
 
-    def _again(self, now: int) -> None:
-        """Send the answers again that are not acknowledged."""
-        for number, reply in list(self._unacked.items()):
-            if reply.tries >= MAX_TRIES or reply.until <= now:
-                del self._unacked[number]
+    def _retransmit(self, now: int) -> None:
+        """Retransmit the unacknowledged responses that are due, and drop expired responses."""
+        for query_id, unacked in list(self._unacked.items()):
+            if unacked.attempts >= MAX_RESPONSE_ATTEMPTS or unacked.deadline <= now:
+                del self._unacked[query_id]
                 self._counts["unacknowledged answers"] += 1
-            elif reply.due <= now:
-                self._send(number, reply, now)
-        self._plan()
+            elif unacked.due <= now:
+                self._send(query_id, unacked, now)
+        self._schedule_retransmit()
 
-    # Messages for this member, or to be forwarded.
+    # Receiving and relaying responses.
 
-    def on_answer(self, answer: Answer, sender: Claim) -> None:
-        """Take in an answer to a query of ours, or forward it to its asker."""
+    def on_response(self, response: Answer, sender: Claim) -> None:
+        """Accept a response to a local query, or relay the response to its requester."""
         me = self._membership.me
-        if answer.asker != me.name:
-            if sender.name == answer.responder:
-                self._relay(answer, answer.asker, answer.boot)
+        if response.asker != me.name:
+            if sender.name == response.responder:
+                self._relay(response, response.asker, response.boot)
             return
-        if answer.boot != me.epoch or self._membership.get(answer.responder) is None:
+        if response.boot != me.epoch or self._membership.get(response.responder) is None:
             self._counts["stray answers"] += 1
             return
-        self._take(answer)
-        # Back to the sender, which may be a relay: that may be the only path.
-        receipt = Answered(answer.asker, answer.boot, answer.sequence, answer.responder)
-        self._outbox.send(sender, encode_user(receipt))
+        self._take(response)
+        # Send the ack back through the sender, because a relay may be the only working path.
+        ack = Answered(response.asker, response.boot, response.sequence, response.responder)
+        self._outbox.send(sender, encode_user(ack))
 
-    def on_answered(self, receipt: Answered, sender: Claim) -> None:
-        """Stop sending the answer that the asker has, or forward this to the responder."""
-        if receipt.responder == self._membership.me.name:
-            self._unacked.pop(QueryId(receipt.asker, receipt.boot, receipt.sequence), None)
-        elif sender.name == receipt.asker:
-            self._relay(receipt, receipt.responder, None)
+    def on_response_ack(self, ack: Answered, sender: Claim) -> None:
+        """Stop retransmitting an acknowledged response, or relay the ack to the responder."""
+        if ack.responder == self._membership.me.name:
+            self._unacked.pop(QueryId(ack.asker, ack.boot, ack.sequence), None)
+        elif sender.name == ack.asker:
+            self._relay(ack, ack.responder, None)
 
-    def _relay(self, message: Answer | Answered, to: str, boot: int | None) -> None:
-        """Forward a message, if its receiver is a running member."""
+    def _relay(self, message: Answer | Answered, to: str, epoch: int | None) -> None:
+        """Forward `message` to member `to`, if the member is live and matches any given `epoch`."""
         known = self._membership.get(to)
-        if known is not None and known.state.running and boot in (None, known.epoch):
+        if known is not None and known.state.running and epoch in (None, known.epoch):
             self._counts["relayed"] += 1
             self._outbox.send(known, encode_user(message))
 
     def check(self) -> None:
-        assert len(self._open) <= MAX_OPEN, "too many queries are open"
-        assert len(self._asked) <= MAX_ASKED, "too many queries wait"
-        assert len(self._unacked) <= MAX_UNACKED, "too many answers wait"
-        assert not self._unacked or "answers" in self._timers, "no timer sends answers again"
+        assert len(self._open) <= MAX_OPEN, "too many open queries"
+        assert len(self._asked) <= MAX_ASKED, "too many incoming queries"
+        assert len(self._unacked) <= MAX_UNACKED, "too many unacknowledged responses"
+        assert not self._unacked or "answers" in self._timers, "retransmit timer is not set"
         for number in self._open:
-            assert ("query", number) in self._timers, "a query that never ends"
+            assert ("query", number) in self._timers, "open query has no timeout"

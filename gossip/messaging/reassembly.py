@@ -1,4 +1,4 @@
-"""Puts the parts of large events together, after they have been brought into order."""
+"""Reassembles large events from their parts, which must already be in order."""
 
 from __future__ import annotations
 
@@ -8,42 +8,45 @@ from collections.abc import Callable
 from coterie.gossip.wire.user_messages import Event, Numbered, Part, join_parts
 
 MAX_BEGUN = 256
-"""The most origins with an event of which some parts have come: for some 17 MiB. Beyond that the
-one whose last part came first is lost."""
+"""Maximum number of partially received events, about 17 MiB in total. The event with the least
+recent progress is evicted first, and reported as lost.
+"""
 
 
-class Assembly:
-    """The events that have begun to arrive, at most one of each origin; `lost` gets the origin of
-    one that is given up for want of room.
+class Reassembler:
+    """Holds at most one partially received event per origin.
+
+    `on_lost` is called with the origin of each evicted event.
     """
 
-    def __init__(self, *, lost: Callable[[str], None], counts: Counter[str]) -> None:
-        self._lost = lost
+    def __init__(self, *, on_lost: Callable[[str], None], counts: Counter[str]) -> None:
+        self._on_lost = on_lost
         self._counts = counts
         self.begun: OrderedDict[str, list[Part]] = OrderedDict()
 
     def add(self, event: Numbered) -> Event | None:
-        """The event that is whole with this one, the next of its origin. None while parts are to
-        come, and for the rest of an event whose beginning was lost.
+        """Add the next event or part from an origin, and return the event if it is complete.
+
+        Return None while parts are outstanding, or if the first parts of the event were lost.
         """
-        before = self.begun.pop(event.origin, [])
+        parts = self.begun.pop(event.origin, [])
         if not isinstance(event, Part):
             return event
-        if event.place != len(before) or (before and before[0].last != event.last):
+        if event.place != len(parts) or (parts and parts[0].last != event.last):
             return None
-        before.append(event)
+        parts.append(event)
         if event.place + 1 == event.total:
-            whole = join_parts(event, b"".join([part.data for part in before]))
-            self._counts["malformed" if whole is None else "in parts"] += 1
-            return whole
-        self.begun[event.origin] = before
+            complete = join_parts(event, b"".join([part.data for part in parts]))
+            self._counts["malformed" if complete is None else "in parts"] += 1
+            return complete
+        self.begun[event.origin] = parts
         if len(self.begun) > MAX_BEGUN:
-            self._lost(self.begun.popitem(last=False)[0])
+            self._on_lost(self.begun.popitem(last=False)[0])
         return None
 
     def drop(self, origin: str) -> None:
-        """The rest of the event that has begun is lost."""
+        """Discard the partial event from `origin`, if any."""
         self.begun.pop(origin, None)
 
     def check(self) -> None:
-        assert len(self.begun) <= MAX_BEGUN, "too many events have begun to arrive"
+        assert len(self.begun) <= MAX_BEGUN, "too many partial events"

@@ -1,8 +1,8 @@
-"""The transmit-limited queue for events of users, as `members/rumors.py` is for claims.
+"""The transmit-limited queue for user events. `members/rumors.py` is the equivalent for claims.
 
-The least-sent event goes first, and each a limited number of times. Unlike a claim, an event never
-replaces another. Beyond a bound the most-sent is dropped: it has travelled furthest, and members
-that miss it request it.
+Events with the fewest transmissions are sent first, and each event is sent a limited number of
+times. Unlike claims, events never replace each other. A full queue drops the most-transmitted
+event, which has spread furthest. Members that miss the event recover it through gap repair.
 """
 
 from __future__ import annotations
@@ -10,49 +10,50 @@ from __future__ import annotations
 from sortedcontainers import SortedDict
 
 MAX_QUEUED = 512
-"""The most events in the queue: about what eight origins may send at once."""
+"""Maximum number of queued events: roughly what eight origins may send simultaneously."""
 
 
-SMALLEST = 16
-"""The least bytes of an event: with less room, the search for one that fits ends."""
+MIN_EVENT_BYTES = 16
+"""Minimum size of an encoded event. The search for a fitting event stops below this capacity."""
 
 
 class TransmitQueue:
-    """Frames of events, each with how often it was sent."""
+    """Encoded events that are waiting to be piggybacked."""
 
     def __init__(self) -> None:
         self.frames: SortedDict[tuple[int, int], bytes] = SortedDict()
-        """By how often each was sent, and in the order of arrival."""
-        self._number = 0
+        """The frames, sorted by transmit count and then by insertion order."""
+        self._sequence = 0
         self.dropped = 0
-        """How many were dropped before they had been sent as often as they should."""
+        """Number of events dropped before reaching their transmit limit."""
 
     def __len__(self) -> int:
         return len(self.frames)
 
-    def add(self, frame: bytes, sent: int) -> None:
-        """Pass on this event, which was sent so many times already."""
-        self._number += 1
-        self.frames[sent, self._number] = frame
+    def add(self, frame: bytes, transmits: int) -> None:
+        """Queue an event that has already been sent `transmits` times."""
+        self._sequence += 1
+        self.frames[transmits, self._sequence] = frame
         if len(self.frames) > MAX_QUEUED:
             self.frames.popitem()
             self.dropped += 1
 
-    def take(self, room: int, limit: int) -> list[bytes]:
-        """Frames that fit into `room` bytes, least-sent first; each is dropped once it was sent
-        `limit` times. One that does not fit is passed over: it gets its turn in an emptier
-        datagram.
+    def take(self, capacity: int, limit: int) -> list[bytes]:
+        """Return frames of up to `capacity` bytes in total, and count them as transmitted.
+
+        A frame is removed after `limit` transmissions. A frame that does not fit is skipped, and
+        waits for a datagram with more free space.
         """
         taken: list[tuple[int, int]] = []
-        for place, frame in self.frames.items():
-            if len(frame) <= room:
-                room -= len(frame)
-                taken.append(place)
-            elif room < SMALLEST:
+        for key, frame in self.frames.items():
+            if len(frame) <= capacity:
+                capacity -= len(frame)
+                taken.append(key)
+            elif capacity < MIN_EVENT_BYTES:
                 break
-        frames = [self.frames.pop(place) for place in taken]
-        for (sent, _), frame in zip(taken, frames, strict=True):
-            if sent + 1 < limit:
-                self._number += 1
-                self.frames[sent + 1, self._number] = frame
+        frames = [self.frames.pop(key) for key in taken]
+        for (transmits, _), frame in zip(taken, frames, strict=True):
+            if transmits + 1 < limit:
+                self._sequence += 1
+                self.frames[transmits + 1, self._sequence] = frame
         return frames

@@ -1,1 +1,1 @@
-"""Failure detection: probes, their order, refusals by hosts, and network coordinates."""
+"""Failure detection: probes, probe order, ICMP errors and network coordinates."""

@@ -1,9 +1,9 @@
-"""Coordinate client: sends our network coordinate, and keeps those of other members.
+"""Exchanges Vivaldi network coordinates with peers.
 
-Our coordinate rides on answers to probes, since the prober measures a round trip at that moment. It
-would make each answer a third larger, so it is sent only to a member that has not had it since it
-last moved noticeably, and on one answer in four at most. Answers get lost, so after a while it is
-sent to all again.
+The local coordinate is piggybacked on acks, because the prober takes a round-trip sample when the
+ack arrives. A coordinate makes an ack about a third larger. It is therefore sent only to members
+that have not received it since the last significant change, and on at most a quarter of all acks.
+Acks can be lost, so the coordinate is periodically resent to every member.
 """
 
 from __future__ import annotations
@@ -15,31 +15,34 @@ from coterie.gossip.coordinates import Coordinate, distance
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.wire.messages import Position, encode_position
 
-COST = 4
-"""The least number of answers for each coordinate sent, which takes 26 bytes beside an answer's 85.
-More would be cheaper, and coordinates would settle later."""
+ACKS_PER_COORDINATE = 4
+"""Minimum average number of acks per coordinate sent. A coordinate adds 26 bytes to an 85-byte ack.
+A higher value saves bandwidth but slows convergence.
+"""
 
-BURST = 8
-"""The most answers in a row that carry it, so the first members to probe a new one soon have it."""
+MAX_COORDINATE_BURST = 8
+"""Size of the token bucket, which lets a new member send its coordinate to the first probers."""
 
-SETTLED = 0.1
-"""The error below which our own coordinate counts as settled."""
+CONVERGED_ERROR = 0.1
+"""The error estimate below which the local coordinate counts as converged."""
 
-FOLLOW = 4
-"""The measurements of which a settled coordinate takes in one, to follow changes."""
+CONVERGED_SAMPLE_PERIOD = 4
+"""A converged coordinate uses only every Nth sample, which is enough to track network changes."""
 
-RETELL = 16
-"""The answers, per member that has our coordinate, after which it is sent to all again."""
+RESEND_ACKS_PER_MEMBER = 16
+"""Number of acks, per member that was sent the coordinate, after which it is resent to all."""
 
-MOVE_SECONDS = 20e-6
-"""The least move that is worth sending."""
+MIN_MOVE_SECONDS = 20e-6
+"""Minimum absolute movement that counts as significant."""
 
-SHARE = 0.1
-"""The least such move as a share of our distance from the origin, and the least change of error."""
+MIN_RELATIVE_CHANGE = 0.1
+"""Minimum significant movement, as a fraction of the distance from the origin. This is also the
+minimum significant change in the error estimate.
+"""
 
 
 class CoordinateClient:
-    """Keeps the last coordinate of each running member, and moves our own by round trips."""
+    """Stores the coordinates of live peers, and updates the local coordinate from RTT samples."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -49,59 +52,69 @@ class CoordinateClient:
         self._published = self._vivaldi.coordinate
         self._frame = encode_position(self._published)
         self._revision = 0
-        self._answers = self._measurements = 0
-        self._next = -BURST * COST
-        """The first answer that may carry our coordinate. This is a token bucket: the distance to
-        `_answers` is the unused budget."""
-        self._retell_at = 0
+        self._acks = self._measurements = 0
+        self._next_allowed_ack = -MAX_COORDINATE_BURST * ACKS_PER_COORDINATE
+        """Index of the first ack that may carry the coordinate. This implements a token bucket, in
+        which the distance to `_acks` is the unused budget.
+        """
+        self._resend_at = 0
 
     @property
     def ignored(self) -> int:
-        """The number of measurements that could not be used."""
+        """The number of samples rejected as unusable."""
         return self._vivaldi.ignored
 
     def piggyback(self, name: str) -> bytes | None:
-        """The frame to send beside an answer to this member: our coordinate, or mostly None."""
-        self._answers += 1
+        """Return a coordinate frame to piggyback on an ack to `name`, or None most of the time."""
+        self._acks += 1
         if self._told.get(name) != self._revision:
             return self._frame_for(name)
-        if self._answers >= self._retell_at:
-            self._publish()  # the same one again, since answers get lost
+        if self._acks >= self._resend_at:
+            # Republish the unchanged coordinate, in case an ack was lost.
+            self._publish()
         return None
 
     def with_clock(self, reading: Reading) -> bytes:
-        """A frame with our coordinate that has to be sent because of our clock."""
+        """Return a coordinate frame that carries the clock `reading`, bypassing the rate limit."""
         return encode_position(self._published, *reading)
 
     def _frame_for(self, name: str) -> bytes | None:
-        # Only running members get it, so the table of members bounds `_told`.
+        # Only live members are sent the coordinate, so the member table bounds `_told`.
         other = self._membership.get(name)
-        if self._next > self._answers or other is None or not other.state.running:
+        if self._next_allowed_ack > self._acks or other is None or not other.state.running:
             return None
-        self._next = max(self._next, self._answers - (BURST - 1) * COST) + COST
+        self._next_allowed_ack = (
+            max(
+                self._next_allowed_ack,
+                self._acks - (MAX_COORDINATE_BURST - 1) * ACKS_PER_COORDINATE,
+            )
+            + ACKS_PER_COORDINATE
+        )
         self._told[name] = self._revision
-        self._retell_at += RETELL
+        self._resend_at += RESEND_ACKS_PER_MEMBER
         return self._frame
 
     def on_position(self, message: Position, name: str) -> None:
-        """Keep the coordinate that a member sent."""
+        """Store the coordinate received from member `name`."""
         known = self._membership.get(name)
         if known is not None and known.state.running:
             self._known[name] = message.coordinate
 
     def measured(self, name: str, rtt: float) -> None:
-        """Move our coordinate by a round trip to a member, in seconds."""
+        """Update the local coordinate from a round trip of `rtt` seconds to member `name`."""
         other = self._known.get(name)
         self._measurements += 1
-        settled = self._vivaldi.coordinate.error < SETTLED
-        if other is not None and not (settled and self._measurements % FOLLOW):
+        converged = self._vivaldi.coordinate.error < CONVERGED_ERROR
+        if other is not None and not (converged and self._measurements % CONVERGED_SAMPLE_PERIOD):
             self._vivaldi.update(other, rtt, name)
-            if _moved(self._published, self._vivaldi.coordinate):
+            if _moved_significantly(self._published, self._vivaldi.coordinate):
                 self._publish()
 
     def rtt(self, a: str, b: str) -> float | None:
-        """The round trip between two members in seconds: measured if one of them is this member,
-        else estimated from coordinates; None if neither is known.
+        """Return the round-trip time between members `a` and `b` in seconds, or None if unknown.
+
+        A measurement is preferred if either member is local. Otherwise the time is estimated from
+        the coordinates.
         """
         me = self._membership.me.name
         if b == me:
@@ -111,16 +124,19 @@ class CoordinateClient:
         measured = self._membership.rtt.seconds(b) if a == me else None
         if measured is not None:
             return measured
-        one = self._vivaldi.coordinate if a == me else self._known.get(a)
-        other = self._known.get(b)
-        return None if one is None or other is None else distance(one, other)
+        first = self._vivaldi.coordinate if a == me else self._known.get(a)
+        second = self._known.get(b)
+        return None if first is None or second is None else distance(first, second)
 
     def known(self) -> dict[str, Coordinate]:
-        """Our coordinate and those of other running members, by name."""
+        """Return the coordinates of the local member and of live peers, by name."""
         return {self._membership.me.name: self._vivaldi.coordinate, **self._known}
 
     def forget(self, name: str) -> None:
-        """A member is gone or restarted: it may be elsewhere, and has not got our coordinate."""
+        """Discard the state of a member that has failed, left or restarted.
+
+        A restarted member may have moved, and no longer has the local coordinate.
+        """
         self._told.pop(name, None)
         self._vivaldi.forget(name)
 
@@ -128,20 +144,23 @@ class CoordinateClient:
         self._published = self._vivaldi.coordinate
         self._frame = encode_position(self._published)
         self._revision += 1
-        self._retell_at = self._answers
+        self._resend_at = self._acks
 
     def check(self) -> None:
         assert self._vivaldi.coordinate.sound, f"{self._vivaldi.coordinate} is out of bounds"
-        for kept in (self._known, self._told):
-            assert all(map(self._membership.get, kept)), "coordinates of unknown members"
+        for names in (self._known, self._told):
+            assert all(map(self._membership.get, names)), "coordinate state for an unknown member"
 
 
-def _moved(old: Coordinate, new: Coordinate) -> bool:
-    """Whether the move from `old` to `new` is worth sending."""
+def _moved_significantly(old: Coordinate, new: Coordinate) -> bool:
+    """Return whether the change from `old` to `new` is large enough to publish."""
     move = (
         dist(old.place, new.place)
         + abs(old.height - new.height)
         + abs(old.adjustment - new.adjustment)
     )
     from_origin = hypot(*new.place) + new.height
-    return move > max(MOVE_SECONDS, SHARE * from_origin) or abs(old.error - new.error) > SHARE
+    return (
+        move > max(MIN_MOVE_SECONDS, MIN_RELATIVE_CHANGE * from_origin)
+        or abs(old.error - new.error) > MIN_RELATIVE_CHANGE
+    )

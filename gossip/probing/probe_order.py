@@ -1,14 +1,15 @@
-"""Probe order: which member is probed next.
+"""Selects the next member to probe.
 
-*Coordinated.* All members sort the cluster by a hash of the names, as a ring. In round r each one
-probes the member 1 + r mod (n - 1) places further on. Where tables agree, each member is probed by
-exactly one other per round, so no crash waits for chance to be noticed. The number of the round
-rides on probes, and a member goes on from the greatest that it has received. Where tables or rounds
-differ, the result is as good as chance.
+In *coordinated* order, all members arrange the cluster in a ring, sorted by a hash of the names. In
+round r, each of the n members probes the member 1 + r mod (n - 1) positions ahead. If the tables
+agree, every member is probed exactly once per round, so detecting a crash does not depend on
+chance. Probes carry the round number, and each member continues from the latest round received. If
+the tables or round numbers differ, the order is no worse than random.
 
-*Not coordinated*, as in SWIM (section 4.3), to compare with. Each member goes through the others in
-a random order of its own, shuffles it anew after the last, and inserts newcomers at random places.
-So a member may be probed by several others in one round and by none in the next.
+*Uncoordinated* order is the round-robin of SWIM (section 4.3), and exists for comparison. Each
+member probes its peers in its own random order, reshuffles after each pass, and inserts new members
+at random positions. A member may thus be probed several times in a round and not at all in the
+next.
 """
 
 from __future__ import annotations
@@ -20,43 +21,45 @@ from random import Random
 from coterie.gossip.member import Claim
 from coterie.gossip.members.membership import Membership
 
-ROUNDS = 2**32
-"""The modulus of round numbers: they wrap, so no received number can be the last one (RFC 1982)."""
+ROUND_MODULUS = 2**32
+"""Round numbers wrap around (RFC 1982), so every received number has a successor."""
 
 
 class ProbeOrder:
-    """Gives the next member to probe."""
+    """Chooses the probe target for each round."""
 
     def __init__(self, membership: Membership, random: Random, *, coordinated: bool) -> None:
         self._membership = membership
         self._random = random
         self._coordinated = coordinated
         self.round = 0
-        """The latest round known here."""
-        self._last = 0  # our own last round
+        """The latest known round number."""
+        self._last_own_round = 0
         self._version = -1
         self._ring: list[str] = []
         self._waiting: list[str] = []
 
     def catch_up(self, number: int) -> None:
-        """Another member is in this round: go on from there if it is later than ours."""
+        """Advance to the round `number` received from a peer, if it is later than the local
+        round.
+        """
         if number != self.round and _is_later(number, self.round):
             self.round = number
 
     def ring(self) -> list[Claim]:
-        """All other members, from the one that follows us in the ring."""
+        """Return all live peers in ring order, starting after the local member."""
         self._update()
         return [claim for name in self._ring if (claim := self._membership.get(name))]
 
     def next(self) -> Claim | None:
-        """Begin a round: the member to probe; None if there is no other."""
+        """Start a round and return the member to probe, or None if there are no live peers."""
         self._update()
         if not self._ring:
             return None
-        # Our last round + 1, or the latest received. With the latest received + 1 the member that
-        # probes first in an interval would push the number up without end.
-        own = (self._last + 1) % ROUNDS
-        self._last = self.round = self.round if _is_later(self.round, own) else own
+        # Use the last local round plus 1, or the latest received round if it is later. Incrementing
+        # a received round would let the members drive the number up without bound.
+        own = (self._last_own_round + 1) % ROUND_MODULUS
+        self._last_own_round = self.round = self.round if _is_later(self.round, own) else own
         if self._coordinated:
             return self._membership.get(self._ring[self.round % len(self._ring)])
         if not self._waiting:
@@ -64,7 +67,7 @@ class ProbeOrder:
         return self._membership.get(self._waiting.pop())
 
     def _update(self) -> None:
-        """Take in the members that came or went."""
+        """Rebuild the ring if the member table has changed."""
         if self._version == self._membership.version:
             return
         self._version = self._membership.version
@@ -72,7 +75,9 @@ class ProbeOrder:
         if self._coordinated:
             own = _position(self._membership.me.name)
             names.sort(key=_position)
-            start = next((at for at, name in enumerate(names) if _position(name) > own), len(names))
+            start = next(
+                (index for index, name in enumerate(names) if _position(name) > own), len(names)
+            )
             self._ring = names[start:] + names[:start]
             return
         before, after = dict.fromkeys(self._ring), dict.fromkeys(names)
@@ -83,11 +88,11 @@ class ProbeOrder:
                 self._waiting.insert(self._random.randint(0, len(self._waiting)), name)
 
 
-def _is_later(one: int, other: int) -> bool:
-    return 0 < (one - other) % ROUNDS < ROUNDS // 2
+def _is_later(number: int, other: int) -> bool:
+    return 0 < (number - other) % ROUND_MODULUS < ROUND_MODULUS // 2
 
 
 @lru_cache(16384)
 def _position(name: str) -> tuple[bytes, str]:
-    """The position of a member in the ring."""
+    """Return the sort key of member `name` in the ring."""
     return blake2b(name.encode(), digest_size=8).digest(), name

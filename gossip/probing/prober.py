@@ -1,17 +1,19 @@
-"""Prober: probes one member per interval, and suspects it if neither we nor others get an answer.
+"""The SWIM failure detector, with Lifeguard's extensions.
 
-A probe that is not answered in time is repeated by `indirect_probes` other members. If none of them
-brings an answer, the target is suspected. A relay that reports that it got none is a *witness*, and
-counts as an accuser at once. After that the accuser goes on probing the suspect, which is told of
-the accusation in the same datagram and so can refute, and asks further witnesses until there are
-enough.
+Every probe interval, the prober sends a direct probe to a single member. If no ack arrives in time,
+`Timing.indirect_probes` peers are asked to act as *relays* and probe the target indirectly. If no
+relay forwards an ack either, the target becomes a suspect. A relay that responds with a signed nack
+is a *witness*, and immediately counts as an accuser. The accuser then keeps probing the suspect,
+and includes the accusation in each probe so that the suspect can refute. The accuser also recruits
+further witnesses until the suspicion has enough confirmations.
 
-Silence may mean that many members are gone at once. So a relay that sends nothing is probed itself,
-and while several members are suspected, each member also probes those that follow it in the order.
+A missing ack may be the first sign of a mass failure. A relay that sends neither an ack nor a nack
+is therefore probed as well. While several members are suspected, each member also probes its
+successors in the probe ring.
 
-A verdict that comes late is void: this process was not running when it should have, so the silence
-may be our own. A *refusal*, the word of the target's host that no process is there, makes us ask
-others at once; it is no verdict.
+A probe is void if its timer fires late, because the local process may have been paused while the
+ack arrived. An ICMP port unreachable error from the target's host starts the indirect probes
+immediately, but is not by itself proof of a failure.
 
 References: SWIM, sections 3.1 and 4.3; Dadgar, Phillips, Currey, "Lifeguard" (2018), section IV.
 """
@@ -40,69 +42,72 @@ from .port_unreachable import Refusals
 from .probe_order import ProbeOrder
 
 MAX_RELAYED = 1024
-"""The most relayed probes under way, for other members; the oldest is forgotten beyond that."""
+"""Maximum number of probes in flight on behalf of peers. The oldest is evicted first."""
 
 MAX_EXTRA = 32
-"""The most probes under way when another is sent out of turn. A member that is cut off from all
-others does not probe all of them at once."""
+"""No extra probe is sent while this many probes are pending. The limit keeps an isolated member
+from probing the whole cluster simultaneously.
+"""
 
-SEVERAL = 2
-"""The number of suspects from which on further members may be gone too."""
+MIN_SUSPECTS_FOR_SEARCH = 2
+"""Number of simultaneous suspects that triggers a search for further failed members."""
 
 MAX_SUSPECT_PROBES = 1024
-"""The most unanswered probes of suspects, by us and by witnesses, that are remembered; the oldest
-is forgotten beyond that."""
+"""Maximum number of tracked probes of suspects, including probes by witnesses. The oldest is
+evicted first.
+"""
 
-WITNESS_ROUNDS = 3
-"""The most times that an accuser asks further witnesses. If it has not found enough by then, it
-waits for the suspicion to expire."""
+MAX_WITNESS_ROUNDS = 3
+"""Maximum number of rounds in which an accuser recruits witnesses. Without enough confirmations by
+then, the accuser waits for the suspicion to expire.
+"""
 
 MAX_CHALLENGES = 64
-"""The most names in dispute at once; the oldest dispute is forgotten beyond that."""
+"""Maximum number of pending challenges over conflicting names. The oldest is evicted first."""
 
-VERDICT_TIMEOUTS = 4
-"""The time until a probe is judged, in direct time-outs, and never longer than the interval: enough
-for witnesses that wait as long as we do."""
+PROBE_DEADLINE_TIMEOUTS = 4
+"""Total time allowed for a probe, as a multiple of the direct timeout, capped at the probe
+interval. This leaves enough time for relays that use a similar timeout.
+"""
 
 
 @dataclass(slots=True)
 class Pending:
-    """The probe of this interval, or one out of turn, until it is answered or judged."""
+    """A periodic or extra probe that has been neither acknowledged nor concluded."""
 
     sequence: int
     target: Claim
     sent: int
     timeout: int
     relays: dict[str, int] = field(default_factory=dict)
-    """The members that were asked to probe the target for us, each with its epoch at that time."""
+    """The relays asked to probe the target, each with its epoch at the time of the request."""
     nacks: dict[str, Nack] = field(default_factory=dict)
-    """The answers of those relays that got none from the target."""
+    """The nacks received so far, by relay."""
     substitutes: tuple[str, ...] = ()
-    """The relays that were asked later, in place of silent ones."""
+    """The relays that were added later to replace unresponsive relays."""
     refused: bool = False
-    """Whether the host of the target refused the probe."""
+    """Whether the probe triggered a port unreachable error."""
     due: int = 0
-    """When the probe is judged."""
-    second: tuple[int, int] = (-1, 0)
-    """The number of our second direct probe and when it was sent, together with the requests to
-    relays."""
+    """The deadline at which the probe is concluded."""
+    retry: tuple[int, int] = (-1, 0)
+    """Sequence number and send time of the direct retry that accompanies the indirect probes."""
     extra: bool = False
-    """Whether the probe was sent out of turn: then an answer does not improve our health score."""
+    """Whether the probe is outside the periodic schedule. Its ack does not improve local health."""
 
 
 @dataclass(slots=True)
-class Relayed:
-    """A probe on behalf of another member."""
+class RelayedProbe:
+    """An indirect probe sent on behalf of `origin`."""
 
     origin: Recipient
     sequence: int
-    """The number that the other member gave it."""
+    """The sequence number in the origin's request."""
     target: Claim
     due: int
 
 
 class Prober:
-    """Probes the others in turn."""
+    """Sends direct and indirect probes, and accuses members that do not respond."""
 
     def __init__(
         self,
@@ -114,11 +119,16 @@ class Prober:
         repeat: Callable[[Claim], None],
         ask: Callable[[str], Sequence[bytes]] = lambda _: (),
     ) -> None:
-        """`data` gives the hash of our data, which each probe carries; `measured` is told of each
-        round trip in seconds; `repeat` is called after a probe that has to arrive, and sends it to
-        the member's other address too; `ask` gives the frames to send with a probe of a member.
+        """Create the prober.
+
+        Args:
+            refusals: Records each probe, so that ICMP errors can be matched to it.
+            data: Returns the hash of the replicated data, which every probe carries.
+            measured: Called with a member's name and each round-trip time in seconds.
+            repeat: Called after an important probe, to send a copy to the target's other address.
+            ask: Returns additional frames to send with a probe of the named member.
         """
-        self._ask = ask
+        self._extra_frames = ask
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Prober)
@@ -126,57 +136,58 @@ class Prober:
         self._outbox = shared.outbox
         self._health = self._membership.health
         self._refusals = refusals
-        self._data = data
-        self._measured = measured
-        self._repeat = repeat
+        self._data_hash = data
+        self._on_rtt_sample = measured
+        self._send_to_other_address = repeat
         self._sequence = self._random.getrandbits(32)
         self._pending: dict[int, Pending] = {}
         self._due = 0
-        self._searched = -self._timing.probe_interval
-        self._relayed: OrderedDict[int, Relayed] = OrderedDict()
+        self._last_search_at = -self._timing.probe_interval
+        self._relayed: OrderedDict[int, RelayedProbe] = OrderedDict()
         self._suspect_probes: OrderedDict[int, Claim] = OrderedDict()
         self._challenges: OrderedDict[int, tuple[Claim, Claim]] = OrderedDict()
         self.unreached: dict[str, str] = {}
-        """The members that did not answer us directly when last probed, each with the relay that
-        reached it, or an empty string."""
+        """Members whose last direct probe failed. Each maps to the relay that reached the member,
+        or to an empty string.
+        """
         self.outcomes = {"answered": 0, "indirect": 0, "unanswered": 0, "void": 0}
-        """How many probes ended in which way: see `Statistics.probes`."""
+        """Number of probes by outcome. See `Statistics.probes`."""
         self.probe_order = ProbeOrder(
             self._membership, self._random, coordinated=self._timing.coordinated
         )
 
     def start(self, now: int) -> None:
-        """Begin at a random moment of the first interval, so that members started together do not
-        probe together.
+        """Schedule the first probe at a random offset, to desynchronize members that start
+        together.
         """
         self._due = now + self._random.randrange(self._timing.probe_interval)
         self._timers.set("probe", self._due, self._tick)
 
     def forget(self, name: str) -> None:
-        """A member is gone or restarted: drop whether it was reached."""
+        """Discard the last probe result of a member that has failed, left or restarted."""
         self.unreached.pop(name, None)
 
     def next_sequence(self) -> int:
-        """A new number for a probe."""
         self._sequence += 1
         return self._sequence
 
     def probe(self, target: Claim, *frames: bytes) -> int:
-        """Send a probe with more frames; its number."""
+        """Send a probe along with `frames`, and return its sequence number."""
         sequence = self.next_sequence()
         self.send_probe(sequence, target, *frames)
         return sequence
 
     def send_probe(self, sequence: int, target: Claim, *frames: bytes) -> None:
-        """Send a probe with this number, and more frames."""
-        order, table = self.probe_order.round, self._membership.digest
-        probe = encode(new_probe((sequence, target.name, self._data(), table, order)))
-        if target.state is not ALIVE:  # a suspect learns of it here first, and refutes
+        """Send a probe with the given `sequence` number, along with `frames`."""
+        round_number, table = self.probe_order.round, self._membership.digest
+        probe = encode(new_probe((sequence, target.name, self._data_hash(), table, round_number)))
+        if target.state is not ALIVE:
+            # Include the accusation, so that the suspect can refute (Lifeguard's buddy system).
             frames = (encode_claims([encode_claim(target)]), *frames)
         datagram = self._outbox.send(target, *frames, probe)
         self._refusals.probed(datagram, sequence)
 
-    # The probe of an interval.
+    # Periodic probes.
 
     def _tick(self, now: int) -> None:
         for pending in [*self._pending.values()]:
@@ -192,33 +203,38 @@ class Prober:
         if target is None:
             return
         timeout = self._membership.rtt.timeout(target.name) * factor
-        due = min(self._due, now + VERDICT_TIMEOUTS * timeout)
+        due = min(self._due, now + PROBE_DEADLINE_TIMEOUTS * timeout)
         self._begin_probe(Pending(self.next_sequence(), target, now, timeout, due=due))
 
     def _begin_probe(self, pending: Pending) -> None:
         self._pending[pending.sequence] = pending
         self._set_timer(pending, pending.sent + pending.timeout, self._probe_indirectly)
-        self.send_probe(pending.sequence, pending.target, *self._ask(pending.target.name))
+        self.send_probe(pending.sequence, pending.target, *self._extra_frames(pending.target.name))
 
-    def _set_timer(self, pending: Pending, due: int, then: Callable[[Pending, int], None]) -> None:
-        """Set the next step of a probe."""
-        self._timers.set(("pending", pending.sequence), due, partial(then, pending))
+    def _set_timer(
+        self, pending: Pending, due: int, callback: Callable[[Pending, int], None]
+    ) -> None:
+        """Schedule `callback` as the next phase of the `pending` probe."""
+        self._timers.set(("pending", pending.sequence), due, partial(callback, pending))
 
     def on_ack(
         self, sequence: int, sender: str, epoch: int, now: int
     ) -> tuple[Recipient, int] | None:
-        """Take in an `Ack` from a member in this epoch. If we probed for another member, return its
-        address and its number for the probe, so that the answer can be passed on.
+        """Handle an `Ack` from `sender`, which is running in `epoch`.
+
+        If the ack belongs to a relayed probe, return the requester and the requester's sequence
+        number, so that the caller can forward the ack.
         """
         pending = self._find_pending(sequence)
         if pending is not None:
             if sender == pending.target.name:
                 if epoch != pending.target.epoch:
-                    return None  # the boot that we probed is gone
-                sent = pending.sent if sequence == pending.sequence else pending.second[1]
+                    # The ack comes from a restarted process, not from the process that was probed.
+                    return None
+                sent = pending.sent if sequence == pending.sequence else pending.retry[1]
                 self._membership.rtt.note(sender, now - sent)
                 self._membership.rtt.latest[sender] = sent
-                self._measured(sender, (now - sent) / SECOND)
+                self._on_rtt_sample(sender, (now - sent) / SECOND)
                 self.unreached.pop(sender, None)
                 self._end_probe(pending, "answered")
             elif sender in pending.relays:
@@ -236,7 +252,7 @@ class Prober:
                 return relayed.origin, relayed.sequence
         elif sequence in self._challenges:
             known, successor = self._challenges.pop(sequence)
-            # Only the process at the challenged address can know this number.
+            # Only the process at the challenged address can know this sequence number.
             if (sender, epoch) == (successor.name, successor.epoch):
                 self._membership.replace_member(known, successor, now)
         else:
@@ -244,10 +260,10 @@ class Prober:
         return None
 
     def _find_pending(self, sequence: int) -> Pending | None:
-        """The probe under way whose first or second datagram has this number."""
+        """Return the pending probe whose first attempt or retry has the given `sequence` number."""
         if sequence in self._pending:
             return self._pending[sequence]
-        return next((each for each in self._pending.values() if each.second[0] == sequence), None)
+        return next((probe for probe in self._pending.values() if probe.retry[0] == sequence), None)
 
     def _end_probe(self, pending: Pending, outcome: str) -> None:
         self.outcomes[outcome] += 1
@@ -255,27 +271,30 @@ class Prober:
         self._timers.stop(("pending", pending.sequence))
 
     def _probe_indirectly(self, pending: Pending, now: int) -> None:
-        """There was no answer in time: ask relays to probe the target, and probe it once more."""
+        """Start the indirect probes and retry the direct probe, after a timeout or an ICMP
+        error.
+        """
         if self._health.late(pending.sent + pending.timeout, now, pending.timeout):
             self._end_probe(pending, "void")
             return
         self._set_timer(pending, min(pending.due, now + pending.timeout), self._replace_relays)
         if self._timing.witnesses and not pending.refused:
-            pending.second = (self.next_sequence(), now)
+            pending.retry = (self.next_sequence(), now)
             self._outbox.introduce_again(pending.target)
-            self.send_probe(pending.second[0], pending.target)
-            self._repeat(pending.target)
-        self._ask_relays(pending, self._choose_relays(pending.target.name))
+            self.send_probe(pending.retry[0], pending.target)
+            self._send_to_other_address(pending.target)
+        self._send_probe_requests(pending, self._choose_relays(pending.target.name))
 
-    def _ask_relays(self, pending: Pending, relays: list[Claim]) -> None:
+    def _send_probe_requests(self, pending: Pending, relays: list[Claim]) -> None:
         request = ProbeRequest(pending.sequence, pending.target.name, pending.target.epoch)
         for claim in relays:
             pending.relays[claim.name] = claim.epoch
             self._outbox.send_message(claim, request)
 
     def _replace_relays(self, pending: Pending, now: int) -> None:
-        """Relays that are there have answered by now. Ask others in place of the silent ones, and
-        probe the silent ones themselves.
+        """Replace the relays that have not responded, and probe them too.
+
+        By now, every healthy relay should have sent an ack or a nack.
         """
         if now >= pending.due:
             self._judge_probe(pending, now)
@@ -283,27 +302,32 @@ class Prober:
         self._set_timer(pending, pending.due, self._judge_probe)
         if not self._timing.witnesses or self._health.behind:
             return
-        silent = [name for name in pending.relays if name not in pending.nacks]
-        substitutes = self._choose(len(silent), pending.target.name, tuple(pending.relays))
+        unresponsive = [name for name in pending.relays if name not in pending.nacks]
+        substitutes = self._sample_members(
+            len(unresponsive), pending.target.name, tuple(pending.relays)
+        )
         pending.substitutes = tuple([claim.name for claim in substitutes])
-        self._ask_relays(pending, substitutes)
-        for name in silent:
+        self._send_probe_requests(pending, substitutes)
+        for name in unresponsive:
             claim = self._membership.get(name)
             if claim is not None and claim.state is ALIVE and claim.epoch == pending.relays[name]:
-                self._probe_out_of_turn(claim, now, silent=True)
+                self._send_extra_probe(claim, now, unresponsive=True)
 
     def _choose_relays(self, target: str) -> list[Claim]:
-        """Random members to probe the target for us, and the one that reached it last: if a part of
-        the network is cut off, only few may reach it.
+        """Choose random relays for `target`, including the relay that last reached the target.
+
+        During a partial partition, only a few members may be able to reach the target.
         """
-        chosen = self._choose(self._timing.indirect_probes, target)
+        chosen = self._sample_members(self._timing.indirect_probes, target)
         last = self._membership.get(self.unreached.get(target, ""))
         if last is not None and last.state is ALIVE and self._timing.witnesses:
             chosen = [last, *(claim for claim in chosen if claim is not last)][: len(chosen)]
         return chosen
 
-    def _choose(self, count: int, target: str, exclude: tuple[str, ...] = ()) -> list[Claim]:
-        """Random members to probe the target for us; no suspects if there are enough others."""
+    def _sample_members(
+        self, count: int, target: str, exclude: tuple[str, ...] = ()
+    ) -> list[Claim]:
+        """Return up to `count` random peers other than `target`, avoiding suspects if possible."""
         others = [
             claim
             for claim in self._membership.others()
@@ -314,24 +338,25 @@ class Prober:
         return self._random.sample(pool, min(count, len(pool)))
 
     def on_nack(self, nack: Nack, sender: str, now: int) -> None:
-        """Take in a `Nack`: a member that we asked to probe another got no answer."""
+        """Handle a `Nack`, in which a relay reports that its indirect probe failed."""
         pending = self._pending.get(nack.sequence)
         if pending is not None:
             if sender in pending.relays:
                 pending.nacks[sender] = nack
                 if self._timing.witnesses and len(pending.nacks) == len(pending.relays):
-                    self._judge_probe(pending, now)  # no relay is left that could bring an answer
+                    # Every relay has sent a nack, so there is no reason to wait for the deadline.
+                    self._judge_probe(pending, now)
             return
         suspect = self._suspect_probes.get(nack.sequence)
         if suspect is not None and sender != suspect.name:
-            self._apply_testimony(suspect, sender, nack, now)
+            self._apply_signed_nack(suspect, sender, nack, now)
 
-    def _apply_testimony(self, suspect: Claim, witness: str, nack: Nack, now: int) -> None:
+    def _apply_signed_nack(self, suspect: Claim, witness: str, nack: Nack, now: int) -> None:
         refused = bool(nack.refused)
-        self._membership.apply_testimony(suspect, witness, nack.proof, now, refused=refused)
+        self._membership.apply_signed_nack(suspect, witness, nack.proof, now, refused=refused)
 
     def refused(self, sequence: int, now: int) -> None:
-        """The target's host refused this probe: no process is at its port."""
+        """Handle an ICMP port unreachable error for the probe `sequence`."""
         if not self._timing.refusals:
             return
         pending = self._find_pending(sequence)
@@ -346,17 +371,18 @@ class Prober:
             self._membership.accuse(self._suspect_probes[sequence], now, refused=True)
 
     def ended(self, replica: str, now: int) -> None:
-        """The system of our machine says that a process has ended, which wrote as this replica. It
-        refuses us as a host does, and there is nothing to wait for but witnesses.
+        """Handle a report from the operating system that the local process of `replica` has exited.
+
+        The report counts as a port unreachable error. The suspicion then waits only for witnesses.
         """
         for claim in (*self._membership.others(), *self._membership.failed()):
             if replica_name(claim.more) == replica:
                 self._membership.accuse(claim, now, refused=True)
                 self._probe_suspect(claim.name, now)
-                self._membership.suspicions.end(claim.name, now)
+                self._membership.suspicions.mark_exited(claim.name, now)
 
     def _judge_probe(self, pending: Pending, now: int) -> None:
-        """No answer came, neither to us nor to a relay: suspect the target, unless we are late."""
+        """Accuse the target of an unacknowledged probe, unless the local timer fired late."""
         late = self._health.late(pending.due, now, pending.due - pending.sent)
         self._end_probe(pending, "void" if late else "unanswered")
         if late:
@@ -365,21 +391,24 @@ class Prober:
         self._lower_health(pending)
         known = self._membership.get(pending.target.name)
         if known is None or not known.state.running or known.order[:2] != pending.target.order[:2]:
-            return  # it is gone, or made a new claim since
+            # The target has failed, left, restarted or refuted since the probe was sent.
+            return
         self._membership.accuse(known, now, refused=pending.refused)
         if self._timing.witnesses:
             for witness, nack in pending.nacks.items():
-                self._apply_testimony(known, witness, nack, now)
+                self._apply_signed_nack(known, witness, nack, now)
             self._probe_suspect(known.name, now)
 
     def _lower_health(self, pending: Pending) -> None:
-        """Relays that sent neither an `Ack` nor a `Nack` may be silent because of us, unless our
-        probes of them are not answered either. But if none sent anything, we are more likely cut
-        off than slow, since late timers would show that we are slow. Where those do not count
-        (`late` is 0), Lifeguard's rule holds.
+        """Lower local health for missing nacks, which suggest a local problem.
+
+        A relay is excused if its own liveness is in doubt. If no relay responded at all, the local
+        member is more likely partitioned than slow, because slowness would show up as late timers.
+        The score then rises to at most 1. If late timers are not tracked (`Timing.late` is 0),
+        Lifeguard's original rule applies.
         """
-        answered = (*pending.nacks, *pending.substitutes)
-        missing = [name for name in pending.relays if name not in answered]
+        excused = (*pending.nacks, *pending.substitutes)
+        missing = [name for name in pending.relays if name not in excused]
         if self._timing.witnesses:
             missing = [name for name in missing if self._seems_alive(name)]
         if not self._timing.late or pending.nacks:
@@ -388,48 +417,53 @@ class Prober:
             self._health.worse()
 
     def _seems_alive(self, name: str) -> bool:
-        """Whether a member is not suspected, and no probe of it is under way."""
+        """Return whether member `name` is alive and has no pending probe."""
         claim = self._membership.get(name)
         return claim is not None and claim.state is ALIVE and not self._is_probed(name)
 
     def _is_probed(self, name: str) -> bool:
         return any(pending.target.name == name for pending in self._pending.values())
 
-    # Probes out of turn.
+    # Extra probes.
 
-    def _probe_out_of_turn(self, target: Claim, now: int, *, silent: bool = False) -> None:
-        """Probe a member now, unless a probe of it is under way. A `silent` one has already let a
-        time-out pass, so relays probe it at once.
+    def _send_extra_probe(self, target: Claim, now: int, *, unresponsive: bool = False) -> None:
+        """Probe `target` outside the periodic schedule, unless a probe is already pending.
+
+        An `unresponsive` target has already missed a timeout, so indirect probes start immediately.
         """
         if len(self._pending) >= MAX_EXTRA or self._is_probed(target.name):
             return
         timeout = self._membership.rtt.timeout(target.name) * self._health.factor
-        sent = now - timeout if silent else now
-        due = sent + min(self._timing.probe_interval, VERDICT_TIMEOUTS * timeout)
-        due = max(due, now + self._membership.rtt.timeout(target.name))  # the relays need time
+        sent = now - timeout if unresponsive else now
+        due = sent + min(self._timing.probe_interval, PROBE_DEADLINE_TIMEOUTS * timeout)
+        # Always leave the relays a full timeout.
+        due = max(due, now + self._membership.rtt.timeout(target.name))
         pending = Pending(self.next_sequence(), target, sent, timeout, due=due, extra=True)
-        if silent:
+        if unresponsive:
             self._pending[pending.sequence] = pending
             self._probe_indirectly(pending, now)
         else:
             self._begin_probe(pending)
 
     def on_suspicion(self, now: int) -> None:
-        """A suspicion began: if there are several, search for further members that are gone."""
-        several = len(self._membership.suspicions) >= SEVERAL and self._timing.witnesses
-        if several and now - self._searched >= self._timing.probe_interval:
-            self._searched = now
+        """Start a search for further failed members if several suspicions are open."""
+        several = (
+            len(self._membership.suspicions) >= MIN_SUSPECTS_FOR_SEARCH and self._timing.witnesses
+        )
+        if several and now - self._last_search_at >= self._timing.probe_interval:
+            self._last_search_at = now
             self._timers.set("search", now, partial(self._search, 1))
 
     def _search(self, count: int, now: int) -> None:
-        """Probe the next `count` members in the ring, and twice as many if none of them answers. So
-        each member that is gone is probed by the last one before it that is alive.
+        """Probe the next `count` members in the ring, and double the count if none responds.
+
+        As a result, every failed member is probed by its nearest live predecessor in the ring.
         """
         if self._health.behind:
             return
         targets = [claim for claim in self.probe_order.ring() if claim.state is ALIVE][:count]
         for claim in targets:
-            self._probe_out_of_turn(claim, now)
+            self._send_extra_probe(claim, now)
         if targets:
             timeout = max([self._membership.rtt.timeout(claim.name) for claim in targets])
             names = [claim.name for claim in targets]
@@ -439,31 +473,34 @@ class Prober:
         if not any(self._seems_alive(name) for name in names):
             self._search(2 * len(names), now)
 
-    # Probes of a suspect.
+    # Probes of suspects.
 
     def _probe_suspect(self, name: str, now: int, rounds: int = 0) -> None:
-        """Probe a suspect, again and again until it refutes or fails. The same datagram tells it of
-        the suspicion. In the first rounds, ask further witnesses too.
+        """Probe suspect `name` repeatedly until it refutes or fails.
+
+        Each probe carries the accusation. The first rounds also recruit further witnesses.
         """
         suspect = self._membership.get(name)
         suspicion = self._membership.suspicions.get(name)
         if suspect is None or suspicion is None:
             return
         interval = self._timing.probe_interval
-        pause = min(interval, self._timing.gossip_interval * (2 + rounds) // 2)
-        again = partial(self._probe_suspect, name, rounds=rounds + 1)
-        self._timers.set(("suspect", name), now + pause, again)
+        delay = min(interval, self._timing.gossip_interval * (2 + rounds) // 2)
+        next_round = partial(self._probe_suspect, name, rounds=rounds + 1)
+        self._timers.set(("suspect", name), now + delay, next_round)
         self.send_probe(self.number_for(suspect), suspect)
-        self._repeat(suspect)
-        if rounds < WITNESS_ROUNDS and len(suspicion.accusers) <= self._timing.confirmations:
+        self._send_to_other_address(suspect)
+        if rounds < MAX_WITNESS_ROUNDS and len(suspicion.accusers) <= self._timing.confirmations:
             accusers = tuple(suspicion.accusers)
-            for claim in self._choose(self._timing.witnesses, name, accusers):
+            for claim in self._sample_members(self._timing.witnesses, name, accusers):
                 request = ProbeRequest(self.number_for(suspect), name, suspect.epoch)
                 self._outbox.send_about(claim, suspect, request)
 
     def number_for(self, suspect: Claim) -> int:
-        """A new number for a probe of a suspect, by us or by a witness, or for a call to a member
-        that has failed: when it is refused, we accuse that member.
+        """Allocate a sequence number for a probe of `suspect`, and track the probe.
+
+        The number may be used for a direct probe, a request to a witness, or a join request to a
+        failed member. A port unreachable error for the number results in an accusation.
         """
         sequence = self.next_sequence()
         self._suspect_probes[sequence] = suspect
@@ -471,11 +508,13 @@ class Prober:
             self._suspect_probes.popitem(last=False)
         return sequence
 
-    # Probes for other members.
+    # Indirect probes on behalf of peers.
 
     def relay(self, request: ProbeRequest, origin: Recipient, now: int) -> None:
-        """Probe a member for another one, at `origin`; or answer with our claim, if we know that
-        the target left or that another boot of it runs.
+        """Probe the target of `request` on behalf of `origin`.
+
+        If the target has left, has a different epoch or is the local member, respond with the
+        target's claim instead.
         """
         target = self._membership.get(request.target)
         if target is None:
@@ -483,22 +522,23 @@ class Prober:
             if departed is not None and departed.state is LEFT:
                 self._outbox.send_claim(origin, departed)
             return
-        known_better = target.state is LEFT or target.epoch != request.epoch
-        if known_better or target.name == self._membership.me.name:
+        is_outdated = target.state is LEFT or target.epoch != request.epoch
+        if is_outdated or target.name == self._membership.me.name:
             self._outbox.send_claim(origin, target)
             return
         if request.sequence == NOT_TO_BE_DONE:
             return
         sequence = self.next_sequence()
-        wait = 4 * self._membership.rtt.timeout(target.name) // 5  # Lifeguard: nack after 80 %
-        self._relayed[sequence] = Relayed(origin, request.sequence, target, now + wait)
+        # As in Lifeguard, send the nack after 80% of the timeout.
+        wait = 4 * self._membership.rtt.timeout(target.name) // 5
+        self._relayed[sequence] = RelayedProbe(origin, request.sequence, target, now + wait)
         if len(self._relayed) > MAX_RELAYED:
             self._timers.stop(("relay", self._relayed.popitem(last=False)[0]))
         self._timers.set(
             ("relay", sequence), now + wait, lambda now: self._relay_expired(sequence, wait, now)
         )
         self.send_probe(sequence, target)
-        self._repeat(target)
+        self._send_to_other_address(target)
 
     def _relay_expired(self, sequence: int, waited: int, now: int) -> None:
         relayed = self._relayed[sequence]
@@ -509,14 +549,16 @@ class Prober:
 
     def _send_nack(self, sequence: int, *, refused: bool) -> None:
         relayed = self._relayed.pop(sequence)
-        proof = self._membership.sign_testimony(relayed.target, refused=refused)
+        proof = self._membership.sign_nack(relayed.target, refused=refused)
         self._outbox.send_message(relayed.origin, Nack(relayed.sequence, int(refused), proof))
 
-    # Names that two keys claim.
+    # Name conflicts.
 
     def challenge(self, known: Claim, successor: Claim, now: int) -> None:
-        """Another boot claims the name of a `known` member. Probe it at that member's address, with
-        a number that cannot be guessed: if it answers there, it has taken the member's place.
+        """Check whether `successor` has replaced the `known` member of the same name.
+
+        The probe goes to the address of `known` and has an unguessable sequence number. An ack from
+        `successor` proves that the address has changed hands.
         """
         key = ("challenge", known.name)
         if key in self._timers:
@@ -527,5 +569,6 @@ class Prober:
         if len(self._challenges) > MAX_CHALLENGES:
             self._challenges.popitem(last=False)
         self.send_probe(sequence, successor._replace(address=known.address))
-        self._outbox.send_claim(known, successor)  # so both learn of each other
+        # Send each process the conflicting claim, so that both detect the conflict.
+        self._outbox.send_claim(known, successor)
         self._outbox.send_claim(successor, known)

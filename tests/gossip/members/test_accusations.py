@@ -1,4 +1,4 @@
-"""Accusations in the member table: which count, how long a suspect has, which verdicts hold."""
+"""Tests for accusations, suspicion timeouts and failure claims in the member table."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.gossip.table import (
 )
 
 
-def test_an_accusation_that_is_not_its_accusers_is_counted_and_not_believed() -> None:
+def test_accusation_with_invalid_signature_is_counted_and_ignored() -> None:
     table = Table()
     table.hear(bob())
     good = bob(SUSPECT)
@@ -44,10 +44,11 @@ def test_an_accusation_that_is_not_its_accusers_is_counted_and_not_believed() ->
     assert table.suspicions.get("bob") is None
 
 
-def test_who_accuses_us_without_end_does_not_make_us_talk_without_end() -> None:
-    """Each refutation is news that everybody passes on at once."""
+def test_refutations_are_rate_limited() -> None:
+    """Every member forwards a refutation immediately, so unlimited refutations would be a flood."""
     table = Table()
-    for tick in range(500):  # for ten seconds
+    # Accuse the local member 50 times per second for ten seconds.
+    for tick in range(500):
         now = tick * SECOND // 50
         table.wait(now)
         table.hear(accused(table.me, "sue"), now=now)
@@ -55,10 +56,11 @@ def test_who_accuses_us_without_end_does_not_make_us_talk_without_end() -> None:
     table.wait(20 * SECOND)
     last = accused(table.me, "sue", FAILED)
     table.hear(last, now=20 * SECOND)
-    assert table.me.order > last.order  # and whoever does so now and then is answered at once
+    # An occasional accusation is still refuted immediately.
+    assert table.me.order > last.order
 
 
-def test_an_accusation_that_has_to_wait_is_answered_all_the_same() -> None:
+def test_rate_limited_refutation_is_sent_later() -> None:
     table = Table()
     for _ in range(REFUTATIONS + 1):
         table.hear(accused(table.me, "sue"))
@@ -76,7 +78,7 @@ def accuse(table: Table, now: int, *, refused: bool = False) -> None:
     table.accuse(known, now, refused=refused)
 
 
-def test_a_suspect_is_failed_when_its_time_is_up_and_not_before() -> None:
+def test_suspect_fails_exactly_at_the_suspicion_timeout() -> None:
     table = Table()
     table.hear(bob())
     accuse(table, 0)
@@ -85,35 +87,35 @@ def test_a_suspect_is_failed_when_its_time_is_up_and_not_before() -> None:
     table.wait(LONG)
     assert table.state("bob") is FAILED
     assert table.events() == [("Joined", "bob"), ("Suspected", "bob"), ("Failed", "bob")]
-    said = table.get("bob")
-    assert said is not None
-    assert said.accuser == "me"
-    assert is_proven(said, identity("me").key)
+    accusation = table.get("bob")
+    assert accusation is not None
+    assert accusation.accuser == "me"
+    assert is_proven(accusation, identity("me").key)
 
 
-@pytest.mark.parametrize("word", [bob(ALIVE, 1), bob(ALIVE, 0, 2), bob(LEFT)])
-def test_a_suspect_that_speaks_in_time_is_not_failed(word: Claim) -> None:
+@pytest.mark.parametrize("newer_claim", [bob(ALIVE, 1), bob(ALIVE, 0, 2), bob(LEFT)])
+def test_suspect_does_not_fail_if_a_newer_claim_arrives_in_time(newer_claim: Claim) -> None:
     table = Table()
     table.hear(bob(), bob(SUSPECT))
-    table.hear(word, now=LONG - 1)
+    table.hear(newer_claim, now=LONG - 1)
     table.wait(10 * LONG)
-    assert table.state("bob") is word.state
+    assert table.state("bob") is newer_claim.state
 
 
-def test_another_accuser_shortens_the_time_and_does_not_start_the_clock_again() -> None:
-    """Lifeguard: the time counts from the first accusation, and the more accuse the less it is."""
+def test_confirmation_shortens_the_timeout_without_restarting_it() -> None:
+    """Lifeguard measures the timeout from the first accusation."""
     table = Table()
     table.hear(bob(), bob(SUSPECT))
     table.hear(bob(SUSPECT, by="ann"), now=SHORT // 2)
-    two = LAN.suspicion_timeout(6, 2)
-    assert SHORT < two < LONG
-    table.wait(two - 1)
+    two_accuser_timeout = LAN.suspicion_timeout(6, 2)
+    assert SHORT < two_accuser_timeout < LONG
+    table.wait(two_accuser_timeout - 1)
     assert table.state("bob") is SUSPECT
-    table.wait(two)
+    table.wait(two_accuser_timeout)
     assert table.state("bob") is FAILED
 
 
-def test_the_same_accuser_again_changes_nothing() -> None:
+def test_repeated_accusation_does_not_shorten_the_timeout() -> None:
     table = Table()
     table.hear(bob(), *[bob(SUSPECT)] * 9)
     accuse(table, 1)
@@ -122,7 +124,7 @@ def test_the_same_accuser_again_changes_nothing() -> None:
     assert table.state("bob") is SUSPECT
 
 
-def test_an_accusation_late_enough_to_be_one_too_many_ends_it_at_once() -> None:
+def test_confirmations_after_the_minimum_timeout_fail_the_suspect_immediately() -> None:
     table = Table()
     table.hear(bob(), bob(SUSPECT))
     table.hear(*(bob(SUSPECT, by=name) for name in ("ann", "joe", "kim")), now=SHORT + 1)
@@ -130,7 +132,7 @@ def test_an_accusation_late_enough_to_be_one_too_many_ends_it_at_once() -> None:
     assert table.state("bob") is FAILED
 
 
-def test_accusations_by_several_travel_side_by_side_up_to_as_many_as_matter() -> None:
+def test_confirmations_are_gossiped_up_to_the_confirmation_limit() -> None:
     table = Table()
     table.hear(bob())
     table.news()
@@ -140,8 +142,8 @@ def test_accusations_by_several_travel_side_by_side_up_to_as_many_as_matter() ->
     assert len(table.news()) == LAN.confirmations + 1
 
 
-def test_a_verdict_that_falls_late_is_void_and_the_suspect_gets_its_time_anew() -> None:
-    """Who was not running cannot have heard a refutation."""
+def test_suspicion_timeout_restarts_if_its_timer_fires_late() -> None:
+    """Simulate a paused process, which cannot have read a refutation."""
     table = Table()
     table.hear(bob(), bob(SUSPECT))
     woken = 3 * LONG
@@ -152,86 +154,86 @@ def test_a_verdict_that_falls_late_is_void_and_the_suspect_gets_its_time_anew() 
     assert table.state("bob") is FAILED
 
 
-def behind(table: Table, now: int) -> None:
-    """A timer fires so late."""
+def simulate_lag(table: Table, now: int) -> None:
+    """Report a timer that fired late at time `now`."""
     table.health.woken(now - LAN.late - 1, now)
 
 
-def test_who_is_behind_judges_nobody() -> None:
-    """The refutation may be in the inbox: with each late wake-up the suspect's time begins anew."""
+def test_lagging_member_does_not_declare_failures() -> None:
+    """Check that each late wake-up restarts the timeout, since a refutation may be unread."""
     table = Table()
     table.hear(bob(), bob(SUSPECT))
     for turn in range(1, 9):
-        behind(table, turn * LONG - SHORT)
+        simulate_lag(table, turn * LONG - SHORT)
         table.wait(turn * LONG)
         assert table.state("bob") is SUSPECT
     table.wait(9 * LONG)
     assert table.state("bob") is FAILED
 
 
-def test_who_was_behind_and_was_answered_since_judges_as_usual() -> None:
+def test_lagging_member_declares_failures_again_after_an_ack() -> None:
     table = Table()
     table.hear(bob(), bob(SUSPECT))
-    behind(table, SHORT)
+    simulate_lag(table, SHORT)
     table.health.better()
     table.wait(LONG)
     assert table.state("bob") is FAILED
 
 
-def test_who_was_behind_before_there_was_a_suspect_judges_as_usual() -> None:
+def test_lag_before_a_suspicion_does_not_extend_the_timeout() -> None:
     table = Table()
-    behind(table, SHORT)
+    simulate_lag(table, SHORT)
     table.hear(bob(), bob(SUSPECT), now=2 * SHORT)
     table.wait(2 * SHORT + LONG)
     assert table.state("bob") is FAILED
 
 
-def test_who_has_nobody_left_to_be_answered_by_judges_although_it_is_behind() -> None:
-    """Or of two busy members, one would never be told that the other is gone."""
+def test_lagging_member_declares_a_failure_if_no_peer_is_alive() -> None:
+    """Otherwise, a busy member of a two-member cluster would never detect its peer's failure."""
     table = Table(known=())
     table.hear(bob())
     accuse(table, 0)
-    least = LAN.suspicion_timeout(2)
-    behind(table, least // 2)
-    table.wait(least)
+    min_timeout = LAN.suspicion_timeout(2)
+    simulate_lag(table, min_timeout // 2)
+    table.wait(min_timeout)
     assert table.state("bob") is FAILED
 
 
-def test_who_is_behind_believes_the_verdict_of_others() -> None:
+def test_lagging_member_accepts_a_corroborated_failure_claim() -> None:
     table = Table()
     table.hear(bob(), bob(SUSPECT))
-    behind(table, 1)
+    simulate_lag(table, 1)
     table.hear(bob(FAILED, by="ann"), now=2)
     assert table.state("bob") is FAILED
 
 
-def test_a_witness_accuses_with_his_own_signature() -> None:
+def test_nack_counts_as_an_accusation_only_with_a_matching_signature() -> None:
     table = Table()
     table.hear(bob())
-    table.apply_testimony(bob(), "sue", accused(bob(), "sue").proof, 0, refused=False)
-    table.apply_testimony(bob(), "ann", accused(bob(), "sue").proof, 0, refused=False)
-    table.apply_testimony(bob(), "joe", accused(bob(), "joe").proof, 0, refused=True)
+    table.apply_signed_nack(bob(), "sue", accused(bob(), "sue").proof, 0, refused=False)
+    table.apply_signed_nack(bob(), "ann", accused(bob(), "sue").proof, 0, refused=False)
+    table.apply_signed_nack(bob(), "joe", accused(bob(), "joe").proof, 0, refused=True)
     suspicion = table.suspicions.get("bob")
     assert suspicion is not None
     assert [*suspicion.accusers] == ["sue"]
     assert table.unattributed == 2
 
 
-def test_our_testimony_is_good_for_whoever_knows_us() -> None:
+def test_signed_nack_verifies_against_the_local_key() -> None:
     table = Table()
     table.hear(bob())
     for refused in (False, True):
-        proof = table.sign_testimony(bob(), refused=refused)
-        said = bob()._replace(state=SUSPECT, accuser="me", refused=refused, proof=proof)
-        assert is_proven(said, identity("me").key)
-        assert not is_proven(said._replace(refused=not refused), identity("me").key)
+        proof = table.sign_nack(bob(), refused=refused)
+        accusation = bob()._replace(state=SUSPECT, accuser="me", refused=refused, proof=proof)
+        assert is_proven(accusation, identity("me").key)
+        assert not is_proven(accusation._replace(refused=not refused), identity("me").key)
 
 
-# Verdicts of others.
+# Remote failure claims.
 
 
-def test_nobody_is_believed_alone_who_says_that_a_member_has_failed() -> None:
-    """Ours: one member's word makes a suspect, with the time that one accuser gives."""
+def test_single_failure_claim_only_starts_a_suspicion() -> None:
+    """Unlike in SWIM, the claim counts as a single accusation, with the corresponding timeout."""
     table = Table()
     table.hear(bob(), bob(FAILED), bob(FAILED))
     assert table.state("bob") is SUSPECT
@@ -242,7 +244,7 @@ def test_nobody_is_believed_alone_who_says_that_a_member_has_failed() -> None:
 
 @pytest.mark.parametrize("second", [bob(SUSPECT, by="ann"), bob(FAILED, by="ann")])
 @pytest.mark.parametrize("first", [bob(FAILED), bob(FAILED, by="joe")])
-def test_a_verdict_counts_when_another_accuses_too(first: Claim, second: Claim) -> None:
+def test_failure_claim_is_accepted_with_a_second_accuser(first: Claim, second: Claim) -> None:
     for order in ([first, second], [second, first]):
         table = Table()
         table.hear(bob(), *order)
@@ -250,7 +252,7 @@ def test_a_verdict_counts_when_another_accuses_too(first: Claim, second: Claim) 
         assert table.state("bob") is FAILED
 
 
-def test_our_own_suspicion_is_enough_beside_anothers_verdict() -> None:
+def test_local_accusation_corroborates_a_remote_failure_claim() -> None:
     table = Table()
     table.hear(bob())
     accuse(table, 0)
@@ -258,16 +260,17 @@ def test_our_own_suspicion_is_enough_beside_anothers_verdict() -> None:
     assert table.state("bob") is FAILED
 
 
-def test_where_nobody_else_could_accuse_a_verdict_counts_alone() -> None:
+def test_single_failure_claim_suffices_only_if_verdicts_is_one() -> None:
     table = Table(known=("sue",))
     table.hear(bob(), bob(FAILED))
-    assert table.state("bob") is SUSPECT  # we could, and have not
+    # The local member could corroborate the claim, but has not done so.
+    assert table.state("bob") is SUSPECT
     swim = Table(timing=Timing(verdicts=1))
     swim.hear(bob(), bob(FAILED))
     assert swim.state("bob") is FAILED
 
 
-def test_a_verdict_about_another_incarnation_does_not_corroborate() -> None:
+def test_failure_claim_for_an_older_incarnation_does_not_corroborate() -> None:
     table = Table()
     table.hear(bob(incarnation=3), bob(SUSPECT, 3, by="ann"), bob(FAILED, 2))
     assert table.state("bob") is SUSPECT
@@ -276,16 +279,16 @@ def test_a_verdict_about_another_incarnation_does_not_corroborate() -> None:
     assert [*suspicion.accusers] == ["ann"]
 
 
-def test_with_a_verdict_goes_who_else_accused_so_that_others_believe_it() -> None:
+def test_failure_is_gossiped_with_enough_accusations_to_convince_peers() -> None:
     table, other = Table(), Table()
     for each in (table, other):
         each.hear(bob())
         each.hear(claim("me", epoch=1), hearsay=True)
     table.hear(bob(SUSPECT), bob(FAILED, by="ann"))
     frames = [encode_claim(c) for c in (bob(FAILED, by="ann"), bob(SUSPECT))]
-    told = table.news()
-    assert [frame for frame in told if frame in frames] == frames
-    for encoded in told:
+    rumors = table.news()
+    assert [frame for frame in rumors if frame in frames] == frames
+    for encoded in rumors:
         fields = msgpack.unpackb(encoded, use_list=False)
         if fields[1] == "bob":
             other.hear(decode_frame((4, (fields,))).claims[0])  # type: ignore[union-attr]
@@ -293,10 +296,10 @@ def test_with_a_verdict_goes_who_else_accused_so_that_others_believe_it() -> Non
     assert other.state("bob") is FAILED
 
 
-# Refusals.
+# Port unreachable errors.
 
 
-def test_several_refused_witnesses_end_the_wait_and_one_does_not() -> None:
+def test_three_port_unreachable_reports_fail_a_suspect_immediately() -> None:
     table = Table()
     table.hear(bob())
     accuse(table, 0, refused=True)
@@ -308,41 +311,45 @@ def test_several_refused_witnesses_end_the_wait_and_one_does_not() -> None:
     assert table.state("bob") is FAILED
 
 
-def test_a_member_that_is_left_alone_believes_the_hosts_that_refuse() -> None:
+def test_last_surviving_member_trusts_port_unreachable_errors() -> None:
     table = Table(known=CROWD)
     sue, ann, joe, kim = (claim(name, epoch=1) for name in CROWD)
     table.accuse(sue, 0, refused=False)
     table.accuse(ann, 1, refused=True)
     table.accuse(joe, SECOND, refused=True)
     table.wait(SHORT - SECOND)
-    table.accuse(kim, 2 * SECOND, refused=True)  # from now on there is no other to accuse them
+    # From here on every peer is a suspect, so no confirmation can arrive.
+    table.accuse(kim, 2 * SECOND, refused=True)
     table.wait(SHORT - 1)
     assert {table.state(name) for name in CROWD} == {SUSPECT}
-    table.wait(SHORT)  # since the first suspicion
+    # The minimum timeout is measured from the first suspicion.
+    table.wait(SHORT)
     assert [table.state(name) for name in CROWD] == [SUSPECT, FAILED, FAILED, SUSPECT]
-    table.wait(2 * SECOND + LAN.probe_interval)  # it has that long in any case
+    # Each suspect gets at least a probe interval.
+    table.wait(2 * SECOND + LAN.probe_interval)
     assert [table.state(name) for name in CROWD] == [SUSPECT, FAILED, FAILED, FAILED]
     table.wait(LONG - 1)
-    assert table.state("sue") is SUSPECT, "its host is silent, so this member may be cut off"
+    assert table.state("sue") is SUSPECT, "without an ICMP error, this may be a partition"
     table.wait(LONG)
     assert table.state("sue") is FAILED
 
 
-def test_a_process_that_has_ended_by_the_word_of_the_system_has_no_time_to_refute() -> None:
+def test_suspect_whose_process_exited_fails_after_one_gossip_interval() -> None:
     table = Table()
     table.hear(bob())
     accuse(table, 0, refused=True)
-    table.suspicions.end("bob", 0)
+    table.suspicions.mark_exited("bob", 0)
     table.wait(LAN.gossip_interval - 1)
-    assert table.state("bob") is SUSPECT, "others may still testify"
-    table.wait(LAN.gossip_interval + SECOND)  # nor does it matter that this process is late
+    assert table.state("bob") is SUSPECT, "witnesses may still confirm"
+    # The timer fires late, which does not restart the timeout in this case.
+    table.wait(LAN.gossip_interval + SECOND)
     assert table.state("bob") is FAILED
 
 
-# Hearsay.
+# Second-hand claims from table sync.
 
 
-def test_hearsay_of_a_failure_only_makes_a_suspect() -> None:
+def test_second_hand_failure_claim_only_starts_a_suspicion() -> None:
     table = Table()
     table.hear(bob())
     table.hear(bob(FAILED), hearsay=True)
@@ -354,8 +361,8 @@ def test_hearsay_of_a_failure_only_makes_a_suspect() -> None:
     assert table.state("bob") is FAILED
 
 
-def test_hearsay_is_no_further_accusation() -> None:
-    """A table tells old beliefs again: it does not hurry anything."""
+def test_second_hand_accusation_is_not_a_confirmation() -> None:
+    """Table sync repeats old state, which must not shorten the timeout."""
     table = Table()
     table.hear(bob(), bob(SUSPECT))
     table.hear(*(bob(SUSPECT, by=name) for name in CROWD), hearsay=True)
@@ -364,7 +371,7 @@ def test_hearsay_is_no_further_accusation() -> None:
     assert [*suspicion.accusers] == ["sue"]
 
 
-def test_hearsay_is_believed_about_strangers_who_run_and_about_goodbyes() -> None:
+def test_second_hand_joins_and_leaves_are_accepted() -> None:
     table = Table()
     table.hear(claim("eve"), hearsay=True)
     table.hear(claim("eve", state=LEFT), hearsay=True)
@@ -372,15 +379,15 @@ def test_hearsay_is_believed_about_strangers_who_run_and_about_goodbyes() -> Non
     assert table.events() == [("Joined", "eve"), ("Left", "eve")]
 
 
-def test_hearsay_does_not_bring_back_the_forgotten_dead() -> None:
-    """Or each newcomer would be told of them, and tell those who had forgotten them."""
+def test_second_hand_claims_do_not_add_failed_or_departed_members() -> None:
+    """Otherwise, new members would reintroduce entries that the cluster has already reaped."""
     table = Table()
     table.hear(bob(FAILED), claim("eve", state=LEFT), hearsay=True)
     assert table.get("bob") is None
     assert table.get("eve") is None
 
 
-def test_what_was_heard_as_hearsay_is_no_news_unless_it_has_to_be_refuted() -> None:
+def test_second_hand_claim_is_gossiped_only_if_it_needs_a_refutation() -> None:
     table = Table()
     table.hear(claim("eve"), bob(FAILED), hearsay=True)
     assert not table.rumors
@@ -391,8 +398,8 @@ def test_what_was_heard_as_hearsay_is_no_news_unless_it_has_to_be_refuted() -> N
     assert len(table.rumors) == 1
 
 
-def test_the_time_of_a_suspect_is_reckoned_by_how_many_there_are_when_it_is_up() -> None:
-    """Who has just come knows few; the accused would have a fraction of its time."""
+def test_suspicion_timeout_uses_the_cluster_size_at_expiry() -> None:
+    """Simulate a new member, whose small initial table would yield too short a timeout."""
     table = Table(known=())
     table.hear(bob(), accused(bob(), "me"))
     table.hear(*(claim(name, epoch=1) for name in CROWD))
@@ -404,9 +411,11 @@ def test_the_time_of_a_suspect_is_reckoned_by_how_many_there_are_when_it_is_up()
     assert table.state("bob") is FAILED
 
 
-def test_an_accuser_who_came_back_with_another_key_is_still_answered() -> None:
-    """Sue says that we failed, loses her disk and is back with a new key, which we know by now. All
-    others still believe what she said with the old one: they tell us, and we have to refute.
+def test_accusation_signed_with_a_previous_key_is_still_refuted() -> None:
+    """Sue declares the local member failed, loses her disk and rejoins with a new key.
+
+    The local member knows only the new key. Its peers still believe the claim signed with the old
+    key, so the claim must be refuted.
     """
     table = Table(known=())
     table.hear(claim("sue", epoch=9, holder="sue again"))
@@ -414,19 +423,18 @@ def test_an_accuser_who_came_back_with_another_key_is_still_answered() -> None:
     assert table.me.incarnation == 1
 
 
-def test_what_the_first_accuser_was_told_by_a_host_is_not_said_in_our_name() -> None:
+def test_local_failure_claim_does_not_inherit_a_remote_port_unreachable_report() -> None:
     table = Table()
     table.hear(bob(), accused(bob(), "sue", refused=True))
     table.wait(10**12)
     table.wait(2 * 10**12)
     table.wait(table.clock.next or 0)
-    said = table.get("bob")
-    assert said is not None
-    assert (said.state, said.accuser, said.refused) == (FAILED, "me", False)
+    accusation = table.get("bob")
+    assert accusation is not None
+    assert (accusation.state, accusation.accuser, accusation.refused) == (FAILED, "me", False)
 
 
-def test_an_accuser_who_says_it_has_left_counts_no_more_than_once() -> None:
-    """A verdict and a suspicion of one member are one accuser."""
+def test_accusation_and_failure_claim_from_the_same_member_count_once() -> None:
     table = Table()
     table.hear(bob(), bob(SUSPECT), bob(FAILED), bob(SUSPECT))
     table.wait(0)

@@ -1,4 +1,4 @@
-"""Members compare their tables, so news that one of them missed is found."""
+"""Tests for table sync, which repairs membership updates that gossip missed."""
 
 from __future__ import annotations
 
@@ -13,96 +13,99 @@ from tests.gossip.conversation import SECOND, WALL, Conversation, claim, hashes,
 from tests.gossip.table import LAN, ME, Table
 
 
-def test_news_that_everybody_missed_is_found_by_comparing_tables() -> None:
-    talk = Conversation()
-    peers = talk.cluster(4)
-    talk.run(10)
+def test_table_sync_spreads_a_claim_that_was_never_gossiped() -> None:
+    net = Conversation()
+    peers = net.cluster(4)
+    net.run(10)
     hidden = claim("hidden", state=State.ALIVE)
-    peers[2]._membership.apply(hidden, talk.now, hearsay=True)  # told to nobody
+    # A second-hand claim is not gossiped.
+    peers[2]._membership.apply(hidden, net.now, hearsay=True)
     assert not peers[2]._membership.rumors
-    talk.until(lambda: all("hidden" in view for view in talk.views().values()), 10)
+    net.until(lambda: all("hidden" in view for view in net.views().values()), 10)
 
 
-def test_tables_are_compared_also_while_other_news_keeps_coming() -> None:
-    """A busy cluster always has some rumor under way somewhere."""
-    talk = Conversation()
-    peer = talk.peer("n0")
-    friend, other = talk.friend(peer), talk.friend(peer, "other")
+def test_table_sync_runs_despite_continuous_gossip() -> None:
+    """Simulate a busy cluster, which always has a rumor in flight."""
+    net = Conversation()
+    peer = net.peer("n0")
+    friend, other = net.friend(peer), net.friend(peer, "other")
     for number in range(200):
         other.says(peer, Claims((resigned(other.claim, incarnation=number + 1),)))
         friend.says(peer, Ack(0, *(hashes(peer)[0], b"another!")))
-        talk.run(0.1)
+        net.run(0.1)
     assert friend.heard(Buckets)
 
 
-def test_a_newcomer_learns_of_more_members_than_one_answer_holds() -> None:
-    """Each answer holds others, drawn at random: hundreds at a time, never the same first ones."""
-    talk = Conversation(timing=Timing(probe_interval=600 * SECOND))
-    peer = talk.peer("n0")
-    friend = talk.friend(peer)
+def test_joiner_learns_a_table_larger_than_one_response() -> None:
+    """Each response is a fresh random sample of several hundred claims."""
+    net = Conversation(timing=Timing(probe_interval=600 * SECOND))
+    peer = net.peer("n0")
+    friend = net.friend(peer)
     for at in range(0, 800, 4):
         many = [claim(f"m{i:04}", epoch=WALL) for i in range(at, at + 4)]
         friend.says(peer, Claims(tuple(many)))
-    talk.run(60)
-    late = talk.peer("n1", join=[peer.address])
+    net.run(60)
+    joiner = net.peer("n1", join=[peer.address])
     known = list[int]()
     for _ in range(60):
-        talk.run(0.5)
-        known.append(len(late.members()))
-        late._reconnect.call(Recipient(peer.address))
-        talk._perform(late)
+        net.run(0.5)
+        known.append(len(joiner.members()))
+        joiner._reconnect.call(Recipient(peer.address))
+        net._perform(joiner)
     assert known[0] < 803
     assert known[-1] == 803
 
 
-class Told(SimpleNamespace):
-    """An outbox that keeps the table which it is to send."""
+class RecordingOutbox(SimpleNamespace):
+    """An outbox that records the last table sent."""
 
     def send_table(self, _: Recipient, claims: list[Claim], limit: int, call: int) -> None:
-        self.claims, self.asked = claims, (limit, call)
+        self.claims, self.arguments = claims, (limit, call)
 
     def send(self, to: Recipient, seen: bytes) -> None:
         assert seen == encode_seen(to.address)
 
 
-def test_to_answer_a_stranger_does_not_shuffle_a_large_table() -> None:
-    told = Told()
+def test_join_response_samples_only_as_many_claims_as_fit() -> None:
+    outbox = RecordingOutbox()
     table = Table(known=tuple(f"m{i}" for i in range(300)))
-    anti_entropy = AntiEntropy(shared(table, LAN, table.clock, told))
-    asked = []
+    anti_entropy = AntiEntropy(shared(table, LAN, table.clock, outbox))
+    sent_claims = []
     for _ in range(40):
         anti_entropy.send_table(Recipient(ME.address), 7, whole=False)
-        assert told.asked == (1, 7)
-        assert told.claims[0] == table.me
-        assert len(told.claims) in (CLAIMS_MAX, CLAIMS_MAX + 1)
-        asked += told.claims
-    assert len(set(asked)) == 301  # some other day, everybody is told
+        assert outbox.arguments == (1, 7)
+        assert outbox.claims[0] == table.me
+        assert len(outbox.claims) in (CLAIMS_MAX, CLAIMS_MAX + 1)
+        sent_claims += outbox.claims
+    # Repeated responses eventually cover every member.
+    assert len(set(sent_claims)) == 301
 
 
-def test_who_was_not_told_that_a_failed_member_was_made_to_leave_finds_out() -> None:
-    """What was said was said while it was cut off, too shortly for anybody to notice."""
-    talk = Conversation()
-    peers = talk.cluster(6)
-    talk.kill("n1")
-    talk.until(lambda: all(view["n1"] == "failed" for view in talk.views().values()), 30)
-    talk.run(5)
-    talk.cut(["n2"], ["n0", "n3", "n4", "n5"])
-    assert peers[0].force_leave("n1", talk.now)
-    talk.run(1.5)
-    talk.heal()
-    assert talk.views()["n2"]["n1"] == "failed"
-    talk.until(lambda: talk.views()["n2"]["n1"] == "left", 120)
+def test_member_learns_about_a_force_leave_missed_during_a_partition() -> None:
+    """Use a partition that is too short to be detected but outlasts the gossip."""
+    net = Conversation()
+    peers = net.cluster(6)
+    net.kill("n1")
+    net.until(lambda: all(view["n1"] == "failed" for view in net.views().values()), 30)
+    net.run(5)
+    net.cut(["n2"], ["n0", "n3", "n4", "n5"])
+    assert peers[0].force_leave("n1", net.now)
+    net.run(1.5)
+    net.heal()
+    assert net.views()["n2"]["n1"] == "failed"
+    net.until(lambda: net.views()["n2"]["n1"] == "left", 120)
 
 
-def test_a_range_sync_does_not_suppress_table_sync() -> None:
-    talk = Conversation()
-    peer = talk.peer("n0")
-    friend = talk.friend(peer)
-    talk.run(3)
-    peer._replication.comparisons.begin(friend.claim, talk.now)  # the friend never responds
+def test_range_sync_does_not_suppress_table_sync() -> None:
+    net = Conversation()
+    peer = net.peer("n0")
+    friend = net.friend(peer)
+    net.run(3)
+    # The friend never responds, so the range sync stays in progress.
+    peer._replication.comparisons.begin(friend.claim, net.now)
     assert not friend.heard(Buckets)
     for _ in range(30):
         friend.says(peer, Ack(0, hashes(peer)[0], b"another!"))
-        talk.run(0.1)
+        net.run(0.1)
     assert peer.is_comparing
     assert friend.heard(Buckets)

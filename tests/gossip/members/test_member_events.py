@@ -1,17 +1,17 @@
-"""Users hear of each change of a member once."""
+"""Tests for the mapping from state changes to membership events."""
 
 import pytest
 
 from coterie.gossip import MemberFailed, MemberLeft, MemberRecovered, MemberSuspected
 from coterie.gossip.member import State
-from coterie.gossip.members.member_events import event_of
+from coterie.gossip.members.member_events import event_type_for
 from tests.gossip.conversation import claim
 
 
 @pytest.mark.parametrize("state", State)
-def test_another_incarnation_is_no_event(state):
+def test_incarnation_change_emits_no_event(state):
     known = claim("b", state=state, incarnation=1)
-    assert event_of(known, claim("b", state=state, incarnation=2)) is None
+    assert event_type_for(known, claim("b", state=state, incarnation=2)) is None
 
 
 @pytest.mark.parametrize(
@@ -25,5 +25,5 @@ def test_another_incarnation_is_no_event(state):
         (State.LEFT, State.FAILED, None),
     ],
 )
-def test_another_state_is_one(before, after, event):
-    assert event_of(claim("b", state=before), claim("b", state=after, incarnation=1)) is event
+def test_state_change_emits_the_matching_event(before, after, event):
+    assert event_type_for(claim("b", state=before), claim("b", state=after, incarnation=1)) is event

@@ -1,18 +1,18 @@
-"""News: the least sent first, each a limited number of times; of a suspect one per accuser."""
+"""Tests for the transmit-limited queue of membership updates."""
 
 from __future__ import annotations
 
 from coterie.gossip.members.rumors import Rumors
 
 
-def test_each_rumor_is_taken_so_many_times_and_then_gone() -> None:
+def test_rumor_is_dropped_at_the_transmit_limit() -> None:
     rumors = Rumors(set())
     rumors.spread("a", b"a is alive")
     assert [rumors.take(100, 3) for _ in range(4)] == [[b"a is alive"]] * 3 + [[]]
     assert not rumors
 
 
-def test_the_least_sent_go_first_and_all_come_round() -> None:
+def test_least_transmitted_rumors_are_sent_first() -> None:
     rumors = Rumors(set())
     for name in "abc":
         rumors.spread(name, name.encode())
@@ -22,7 +22,7 @@ def test_the_least_sent_go_first_and_all_come_round() -> None:
     assert rumors.take(4, 9) == [b"a", b"b", b"c", b"d"]
 
 
-def test_a_newer_claim_takes_the_place_of_an_older_one_and_starts_anew() -> None:
+def test_newer_claim_replaces_the_rumor_and_resets_its_transmit_count() -> None:
     rumors = Rumors(set())
     rumors.spread("a", b"suspect")
     rumors.take(100, 2)
@@ -31,7 +31,7 @@ def test_a_newer_claim_takes_the_place_of_an_older_one_and_starts_anew() -> None
     assert [rumors.take(100, 2) for _ in range(3)] == [[b"alive"], [b"alive"], []]
 
 
-def test_what_does_not_fit_waits_and_keeps_back_nothing_else() -> None:
+def test_oversized_rumor_waits_without_blocking_smaller_rumors() -> None:
     rumors = Rumors(set())
     rumors.spread("large", b"x" * 50)
     rumors.spread("small", b"y")
@@ -43,34 +43,34 @@ def test_what_does_not_fit_waits_and_keeps_back_nothing_else() -> None:
     assert not rumors
 
 
-def test_under_a_constant_stream_of_news_every_rumor_still_leaves() -> None:
-    rumors, left = Rumors(set()), set[bytes]()
+def test_no_rumor_starves_under_continuous_updates() -> None:
+    rumors, sent = Rumors(set()), set[bytes]()
     for number in range(500):
         for fresh in range(2):
             name = f"{number:04}-{fresh}"
             rumors.spread(name, name.encode())
-        left.update(rumors.take(24, 4))
-    assert len(left) == 1000
+        sent.update(rumors.take(24, 4))
+    assert len(sent) == 1000
 
 
-def test_what_several_say_of_a_suspect_goes_side_by_side_until_it_refutes() -> None:
+def test_accusations_are_queued_per_accuser_until_the_suspect_refutes() -> None:
     rumors = Rumors(set())
-    rumors.spread("a", b"sue says")
-    rumors.add("a", "ann", b"ann says")
-    rumors.add("a", "bob", b"bob says")
-    assert rumors.take(100, 9) == [b"sue says", b"ann says", b"bob says"]
-    rumors.add("a", "ann", b"ann knows more")
-    assert rumors.take(100, 9) == [b"ann knows more", b"sue says", b"bob says"]
+    rumors.spread("a", b"from sue")
+    rumors.add("a", "ann", b"from ann")
+    rumors.add("a", "bob", b"from bob")
+    assert rumors.take(100, 9) == [b"from sue", b"from ann", b"from bob"]
+    rumors.add("a", "ann", b"newer from ann")
+    assert rumors.take(100, 9) == [b"newer from ann", b"from sue", b"from bob"]
     rumors.spread("a", b"a is alive")
     assert [rumors.take(100, 2) for _ in range(3)] == [[b"a is alive"], [b"a is alive"], []]
-    assert rumors._places == {}
+    assert rumors._queue_keys == {}
 
 
-def test_one_accuser_may_be_used_up_before_another() -> None:
+def test_accusations_have_separate_transmit_counts() -> None:
     rumors = Rumors(set())
     rumors.spread("a", b"1")
     rumors.take(9, 2)
     rumors.add("a", "ann", b"2")
     assert rumors.take(9, 2) == [b"2", b"1"]
     assert rumors.take(9, 2) == [b"2"]
-    assert rumors._places == {}
+    assert rumors._queue_keys == {}

@@ -1,4 +1,4 @@
-"""Events of users: everywhere at once, in order, each once; and what was missed is repaired."""
+"""Tests for the dissemination, ordering, deduplication and repair of user events."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 
 from coterie.gossip import Peer, Timing, TooManyEvents, UserEvent, UserEventsLost
 from coterie.gossip.member import State
-from coterie.gossip.messaging.broadcasts import BURST, MAX_EARLY, REMINDED, REPAIR_DATAGRAMS
-from coterie.gossip.messaging.event_stream import MAX_KEPT_BYTES, MAX_WAITING
-from coterie.gossip.messaging.gap_repair import MAX_GAPS, PATIENCE
+from coterie.gossip.messaging.broadcasts import BURST, MAX_EARLY, PIGGYBACK_PERIOD, REPAIR_DATAGRAMS
+from coterie.gossip.messaging.event_stream import MAX_STREAM_BYTES, MAX_WAITING
+from coterie.gossip.messaging.gap_repair import MAX_GAPS, REPAIR_TIMEOUT_INTERVALS
 from coterie.gossip.wire.messages import Ack, Claims, Probe
 from coterie.gossip.wire.user_messages import (
     MAX_LARGE_PAYLOAD,
@@ -21,398 +21,398 @@ from coterie.gossip.wire.user_messages import (
 )
 from tests.gossip.conversation import SECOND, WALL, Conversation, Puppet, where
 
-GAP = Timing().gossip_interval / SECOND
+GOSSIP_INTERVAL_S = Timing().gossip_interval / SECOND
 
 
-def together(count: int, seed: int = 1) -> tuple[Conversation, list[Peer]]:
-    talk = Conversation(seed=seed)
-    return talk, talk.cluster(count)
+def make_cluster(count: int, seed: int = 1) -> tuple[Conversation, list[Peer]]:
+    net = Conversation(seed=seed)
+    return net, net.cluster(count)
 
 
-def nil(puppet: Puppet, sequence: int, boot: int = WALL) -> Broadcast:
-    """An event whose payload is its own number."""
+def make_event(puppet: Puppet, sequence: int, boot: int = WALL) -> Broadcast:
+    """Return an event whose payload is its sequence number."""
     return Broadcast(puppet.name, boot, sequence, "t", bytes([sequence]))
 
 
-# Everywhere.
+# Dissemination.
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 16])
-def test_an_event_is_everywhere_within_a_few_round_trips_and_once(count: int) -> None:
-    talk, peers = together(count)
-    assert talk.broadcast(peers[-1], "deploy", {"version": 7}) == 1
-    talk.run(0.02)
-    for name in talk.peers:
-        assert talk.received(name) == [(peers[-1].name, {"version": 7})]
-    talk.run(60)
-    assert len(talk.users) == count
+def test_event_reaches_every_member_once_within_a_few_round_trips(count: int) -> None:
+    net, peers = make_cluster(count)
+    assert net.broadcast(peers[-1], "deploy", {"version": 7}) == 1
+    net.run(0.02)
+    for name in net.peers:
+        assert net.received(name) == [(peers[-1].name, {"version": 7})]
+    net.run(60)
+    assert len(net.users) == count
 
 
-def test_events_of_one_origin_come_in_order_whatever_the_network_does() -> None:
-    talk, peers = together(6)
-    talk.loss, talk.duplicate, talk.jitter = 0.35, 0.3, 0.05
+def test_events_are_delivered_in_order_despite_loss_duplication_and_jitter() -> None:
+    net, peers = make_cluster(6)
+    net.loss, net.duplicate, net.jitter = 0.35, 0.3, 0.05
     for number in range(100):
         for origin in peers[:2]:
-            talk.broadcast(origin, "n", number)
-        talk.run(0.03)
-    talk.run(20)
-    for name in talk.peers:
+            net.broadcast(origin, "n", number)
+        net.run(0.03)
+    net.run(20)
+    for name in net.peers:
         for who in ("n0", "n1"):
-            numbers = [value for of, value in talk.received(name) if of == who]
+            numbers = [value for source, value in net.received(name) if source == who]
             assert numbers == list(range(100)), (name, who)
-    assert talk.effects("n3", UserEventsLost) == []
+    assert net.effects("n3", UserEventsLost) == []
     counts = peers[3].statistics().users
     assert counts["received"] == 200
     assert counts["known"] > 200
     assert sum(peer.statistics().users.get("repaired", 0) for peer in peers) > 0
 
 
-def test_what_was_said_to_nobody_is_not_kept_for_those_who_come() -> None:
-    talk = Conversation()
-    alone = talk.peer("n0")
-    talk.broadcast(alone, "t", 1)
-    talk.peer("n1", join=[alone.address])
-    talk.run(20)
-    assert talk.received("n0") == [("n0", 1)]
-    assert talk.received("n1") == []
+def test_event_sent_while_alone_is_not_delivered_to_later_joiners() -> None:
+    net = Conversation()
+    alone = net.peer("n0")
+    net.broadcast(alone, "t", 1)
+    net.peer("n1", join=[alone.address])
+    net.run(20)
+    assert net.received("n0") == [("n0", 1)]
+    assert net.received("n1") == []
 
 
-def test_under_a_steady_stream_the_latest_is_told_all_the_same() -> None:
-    talk, peers = together(3)
-    talk.listening = True
+def test_high_water_marks_are_sent_during_a_steady_stream() -> None:
+    net, peers = make_cluster(3)
+    net.listening = True
     for _ in range(20):
-        talk.broadcast(peers[0], "t")
-        talk.run(0.015)
-    told = [message for who, message in talk.overheard() if isinstance(message, Heads)]
-    assert len(told) > 20
+        net.broadcast(peers[0], "t")
+        net.run(0.015)
+    marks = [message for who, message in net.overheard() if isinstance(message, Heads)]
+    assert len(marks) > 20
 
 
-def test_an_idle_cluster_says_nothing_of_events_and_a_busy_one_only_beside_answers() -> None:
-    talk, peers = together(5)
-    talk.listening = True
-    talk.run(60)
-    quiet = {type(message).__name__ for _, message in talk.overheard()}
+def test_high_water_marks_start_with_the_first_event_and_add_no_idle_datagrams() -> None:
+    net, peers = make_cluster(5)
+    net.listening = True
+    net.run(60)
+    quiet = {type(message).__name__ for _, message in net.overheard()}
     assert not quiet & {"Broadcast", "Heads", "Lacking", "Begins"}
-    talk.broadcast(peers[0], "t")
-    talk.run(240)
-    talk.wire.clear()
-    talk.run(900)
-    said = Counter(type(message) for _, message in talk.overheard())
-    assert not {*said} & {Broadcast, Lacking, Begins}
-    assert said[Heads] == pytest.approx(5 * 900 / REMINDED, rel=0.4)
-    assert len(talk.wire) == pytest.approx(said[Probe] + said[Ack], abs=5)
+    net.broadcast(peers[0], "t")
+    net.run(240)
+    net.wire.clear()
+    net.run(900)
+    counts = Counter(type(message) for _, message in net.overheard())
+    assert not {*counts} & {Broadcast, Lacking, Begins}
+    assert counts[Heads] == pytest.approx(5 * 900 / PIGGYBACK_PERIOD, rel=0.4)
+    assert len(net.wire) == pytest.approx(counts[Probe] + counts[Ack], abs=5)
 
 
-def test_an_event_costs_a_bounded_number_of_datagrams_per_member() -> None:
-    talk, peers = together(8)
-    talk.run(60)
-    sent = talk.sent
-    talk.run(120)
-    idle, sent = talk.sent - sent, talk.sent
-    talk.broadcast(peers[0], "t")
-    talk.run(120)
-    assert talk.sent - sent - idle <= 8 * 24
+def test_event_costs_a_bounded_number_of_datagrams_per_member() -> None:
+    net, peers = make_cluster(8)
+    net.run(60)
+    sent = net.sent
+    net.run(120)
+    idle, sent = net.sent - sent, net.sent
+    net.broadcast(peers[0], "t")
+    net.run(120)
+    assert net.sent - sent - idle <= 8 * 24
 
 
-# What cannot be carried.
+# Invalid events and backpressure.
 
 
-def test_what_cannot_be_carried_is_refused_and_nothing_is_sent() -> None:
-    talk, (peer, *_) = together(2)
-    number = talk.broadcast(peer, "t", "x" * (MAX_LARGE_PAYLOAD - 5))
-    sent = talk.sent
-    with pytest.raises(ValueError, match="at most 67584 bytes when encoded, and this one 67585"):
-        talk.broadcast(peer, "t", "x" * (MAX_LARGE_PAYLOAD - 4))
+def test_invalid_event_is_rejected_and_nothing_is_sent() -> None:
+    net, (peer, *_) = make_cluster(2)
+    number = net.broadcast(peer, "t", "x" * (MAX_LARGE_PAYLOAD - 5))
+    sent = net.sent
+    with pytest.raises(ValueError, match="at most 67584 bytes when encoded, got 67585"):
+        net.broadcast(peer, "t", "x" * (MAX_LARGE_PAYLOAD - 4))
     for topic in ("", "x" * 256, b"t", None):
-        with pytest.raises(ValueError, match="a topic is text"):
-            talk.broadcast(peer, topic)  # type: ignore[arg-type]
+        with pytest.raises(ValueError, match="topic must be a string"):
+            net.broadcast(peer, topic)  # type: ignore[arg-type]
     with pytest.raises(TypeError):
-        talk.broadcast(peer, "t", object())
-    assert talk.sent == sent
-    assert talk.broadcast(peer, "t") == number + 1
+        net.broadcast(peer, "t", object())
+    assert net.sent == sent
+    assert net.broadcast(peer, "t") == number + 1
 
 
-def test_more_than_can_be_repaired_is_not_taken_until_there_is_room() -> None:
-    talk, (peer, *_) = together(3)
+def test_broadcast_raises_at_the_in_flight_limit_until_capacity_returns() -> None:
+    net, (peer, *_) = make_cluster(3)
     for _ in range(BURST):
-        talk.broadcast(peer, "t")
+        net.broadcast(peer, "t")
     with pytest.raises(TooManyEvents):
-        talk.broadcast(peer, "t")
-    wait = peer.broadcast_wait(talk.now)
-    assert 0 < wait <= talk.timing.gossip_interval
-    talk.run(wait / SECOND)
-    assert talk.broadcast(peer, "t") == BURST + 1
-    talk.run(1)
-    assert len(talk.received("n1")) == BURST + 1
+        net.broadcast(peer, "t")
+    wait = peer.broadcast_wait(net.now)
+    assert 0 < wait <= net.timing.gossip_interval
+    net.run(wait / SECOND)
+    assert net.broadcast(peer, "t") == BURST + 1
+    net.run(1)
+    assert len(net.received("n1")) == BURST + 1
 
 
-# Order and beginning, event by event.
+# Ordering and the start of a stream.
 
 
-def alone_with_a_friend() -> tuple[Conversation, Peer, Puppet]:
-    talk = Conversation()
-    peer = talk.peer("n0")
-    return talk, peer, talk.friend(peer)
+def peer_with_friend() -> tuple[Conversation, Peer, Puppet]:
+    net = Conversation()
+    peer = net.peer("n0")
+    return net, peer, net.friend(peer)
 
 
-def test_what_comes_early_waits_for_what_was_before_it() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    friend.says(peer, nil(friend, 1))
-    friend.says(peer, nil(friend, 3), nil(friend, 4))
-    assert talk.received("n0") == [(friend.name, 1)]
-    friend.says(peer, nil(friend, 2))
-    friend.says(peer, nil(friend, 2), nil(friend, 1))
-    assert talk.received("n0") == [(friend.name, n) for n in (1, 2, 3, 4)]
+def test_out_of_order_events_are_buffered() -> None:
+    net, peer, friend = peer_with_friend()
+    friend.says(peer, make_event(friend, 1))
+    friend.says(peer, make_event(friend, 3), make_event(friend, 4))
+    assert net.received("n0") == [(friend.name, 1)]
+    friend.says(peer, make_event(friend, 2))
+    friend.says(peer, make_event(friend, 2), make_event(friend, 1))
+    assert net.received("n0") == [(friend.name, n) for n in (1, 2, 3, 4)]
 
 
-def test_who_does_not_know_where_it_begins_asks_the_origin_and_gets_nothing_older() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    other = talk.friend(peer, "other")
-    other.says(peer, nil(friend, 9))
-    talk.run(0.02)
-    assert talk.received("n0") == []
+def test_receiver_requests_the_stream_start_from_the_origin() -> None:
+    net, peer, friend = peer_with_friend()
+    other = net.friend(peer, "other")
+    other.says(peer, make_event(friend, 9))
+    net.run(0.02)
+    assert net.received("n0") == []
     assert other.heard(Lacking) == []
     assert friend.heard(Lacking) == [Lacking(friend.name, WALL, ())]
     friend.says(peer, Begins(friend.name, WALL, 8, 8))
-    assert talk.received("n0") == []
-    talk.run(0.06)
+    assert net.received("n0") == []
+    net.run(0.06)
     assert other.heard(Lacking) == [Lacking(friend.name, WALL, (8,))]
-    friend.says(peer, nil(friend, 8))
-    assert talk.received("n0") == [(friend.name, 8), (friend.name, 9)]
+    friend.says(peer, make_event(friend, 8))
+    assert net.received("n0") == [(friend.name, 8), (friend.name, 9)]
 
 
-def test_what_was_said_before_we_were_there_is_not_told_though_it_came() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    friend.says(peer, nil(friend, 8), nil(friend, 9), nil(friend, 10))
+def test_events_before_the_stream_start_are_not_delivered() -> None:
+    net, peer, friend = peer_with_friend()
+    friend.says(peer, make_event(friend, 8), make_event(friend, 9), make_event(friend, 10))
     friend.says(peer, Begins(friend.name, WALL, 10, 1))
-    assert talk.received("n0") == [(friend.name, 10)]
+    assert net.received("n0") == [(friend.name, 10)]
 
 
-def test_nobody_but_the_origin_says_where_it_begins() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    other = talk.friend(peer, "other")
-    friend.says(peer, nil(friend, 9))
+def test_stream_start_is_accepted_only_from_the_origin() -> None:
+    net, peer, friend = peer_with_friend()
+    other = net.friend(peer, "other")
+    friend.says(peer, make_event(friend, 9))
     other.says(peer, Begins(friend.name, WALL, 9, 9))
-    assert talk.received("n0") == []
+    assert net.received("n0") == []
 
 
-def test_what_the_origin_no_longer_has_is_reported_as_lost() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    friend.says(peer, nil(friend, 1))
-    friend.says(peer, nil(friend, 5), nil(friend, 9))
+def test_events_no_longer_retained_by_the_origin_are_reported_as_lost() -> None:
+    net, peer, friend = peer_with_friend()
+    friend.says(peer, make_event(friend, 1))
+    friend.says(peer, make_event(friend, 5), make_event(friend, 9))
     friend.says(peer, Begins(friend.name, WALL, 1, 7))
-    told = [effect for _, who, effect in talk.users if who == "n0"]
-    assert told == [
+    effects = [effect for _, who, effect in net.users if who == "n0"]
+    assert effects == [
         UserEvent(friend.name, "t", 1, 1, WALL),
         UserEventsLost(friend.name, 3),
         UserEvent(friend.name, "t", 5, 5, WALL),
         UserEventsLost(friend.name, 1),
     ]
-    friend.says(peer, nil(friend, 7), nil(friend, 8))
-    assert [value for _, value in talk.received("n0")] == [1, 5, 7, 8, 9]
+    friend.says(peer, make_event(friend, 7), make_event(friend, 8))
+    assert [value for _, value in net.received("n0")] == [1, 5, 7, 8, 9]
 
 
-def test_what_cannot_be_had_is_asked_for_and_then_reported_as_lost() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    friend.says(peer, nil(friend, 1), nil(friend, 4))
-    talk.run(0.06)
+def test_missing_events_are_requested_until_the_timeout_and_then_reported_as_lost() -> None:
+    net, peer, friend = peer_with_friend()
+    friend.says(peer, make_event(friend, 1), make_event(friend, 4))
+    net.run(0.06)
     assert friend.heard(Lacking) == [Lacking(friend.name, WALL, (2, 3))]
-    talk.run(PATIENCE * GAP - 0.1)
-    assert talk.effects("n0", UserEventsLost) == []
+    net.run(REPAIR_TIMEOUT_INTERVALS * GOSSIP_INTERVAL_S - 0.1)
+    assert net.effects("n0", UserEventsLost) == []
     assert len(friend.heard(Lacking)) > 5
-    talk.run(0.5)
-    assert talk.effects("n0", UserEventsLost) == [UserEventsLost(friend.name, 2)]
-    assert [value for _, value in talk.received("n0")] == [1, 4]
-    friend.says(peer, nil(friend, 2))
-    assert [value for _, value in talk.received("n0")] == [1, 4]
+    net.run(0.5)
+    assert net.effects("n0", UserEventsLost) == [UserEventsLost(friend.name, 2)]
+    assert [value for _, value in net.received("n0")] == [1, 4]
+    friend.says(peer, make_event(friend, 2))
+    assert [value for _, value in net.received("n0")] == [1, 4]
     friend.heard(Heads)
-    talk.run(20)
+    net.run(20)
     assert friend.heard(Lacking) == []
 
 
-def test_where_the_origin_is_gone_the_rest_is_told_and_how_much_may_be_missing() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    friend.says(peer, nil(friend, 5))
-    talk.run(PATIENCE * GAP + 1)
-    assert talk.effects("n0", UserEventsLost) == [UserEventsLost(friend.name, 4)]
-    assert talk.received("n0") == [(friend.name, 5)]
+def test_buffered_event_is_delivered_if_the_stream_start_never_arrives() -> None:
+    net, peer, friend = peer_with_friend()
+    friend.says(peer, make_event(friend, 5))
+    net.run(REPAIR_TIMEOUT_INTERVALS * GOSSIP_INTERVAL_S + 1)
+    assert net.effects("n0", UserEventsLost) == [UserEventsLost(friend.name, 4)]
+    assert net.received("n0") == [(friend.name, 5)]
 
 
-def test_a_new_boot_begins_anew_and_the_old_one_is_not_heard_any_more() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    friend.says(peer, nil(friend, 1))
+def test_new_epoch_restarts_the_stream_and_old_events_are_ignored() -> None:
+    net, peer, friend = peer_with_friend()
+    friend.says(peer, make_event(friend, 1))
     old, friend.epoch = friend.epoch, WALL + 1
-    friend.says(peer, Claims((friend.claim,)), nil(friend, 1, WALL + 1))
-    friend.says(peer, nil(friend, 2, old), nil(friend, 2, WALL + 1))
-    numbers = [(effect.boot, effect.payload) for effect in talk.effects("n0", UserEvent)]
+    friend.says(peer, Claims((friend.claim,)), make_event(friend, 1, WALL + 1))
+    friend.says(peer, make_event(friend, 2, old), make_event(friend, 2, WALL + 1))
+    numbers = [(effect.boot, effect.payload) for effect in net.effects("n0", UserEvent)]
     assert numbers == [(WALL, 1), (WALL + 1, 1), (WALL + 1, 2)]
 
 
-# Who is there.
+# Joins and partitions.
 
 
-def test_an_event_of_somebody_not_yet_heard_of_waits_for_word_of_him() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    stranger = talk.puppet("stranger")
+def test_events_from_an_unknown_origin_wait_for_its_claim() -> None:
+    net, peer, friend = peer_with_friend()
+    stranger = net.puppet("stranger")
     for sequence in range(1, 100):
-        friend.says(peer, nil(stranger, sequence))
+        friend.says(peer, make_event(stranger, sequence))
     assert len(peer._broadcasts._early) == MAX_EARLY
-    assert talk.received("n0") == []
+    assert net.received("n0") == []
     friend.says(peer, Claims((stranger.claim,)))
-    talk.run(0.001)
+    net.run(0.001)
     stranger.says(peer, Begins("stranger", WALL, 99 - MAX_EARLY + 1, 1))
-    assert [value for _, value in talk.received("n0")] == list(range(100 - MAX_EARLY, 100))
+    assert [value for _, value in net.received("n0")] == list(range(100 - MAX_EARLY, 100))
 
 
-def test_a_newcomer_gets_nothing_from_before_and_everything_after() -> None:
-    talk, peers = together(5)
+def test_new_member_receives_only_events_sent_after_it_joined() -> None:
+    net, peers = make_cluster(5)
     for number in range(20):
-        talk.broadcast(peers[0], "n", number)
-        talk.run(0.02)
-    late = talk.peer("late", join=[where("n2")])
-    talk.run(10)
-    assert talk.received("late") == []
+        net.broadcast(peers[0], "n", number)
+        net.run(0.02)
+    late = net.peer("late", join=[where("n2")])
+    net.run(10)
+    assert net.received("late") == []
     for number in range(20, 30):
-        talk.broadcast(peers[0], "n", number)
-    talk.run(1)
-    assert talk.received("late") == [("n0", number) for number in range(20, 30)]
+        net.broadcast(peers[0], "n", number)
+    net.run(1)
+    assert net.received("late") == [("n0", number) for number in range(20, 30)]
     assert late.statistics().users == {"received": 10} | {
         name: count for name, count in late.statistics().users.items() if name != "received"
     }
-    assert talk.effects("late", UserEventsLost) == []
+    assert net.effects("late", UserEventsLost) == []
 
 
-def test_a_newcomer_is_heard_from_its_first_word() -> None:
-    talk, peers = together(8)
-    late = talk.peer("late", join=[where("n2")])
-    talk.until(lambda: len(late.members()) == 9, 5)
-    talk.broadcast(late, "hello", 1)
-    talk.broadcast(late, "hello", 2)
-    talk.run(2)
+def test_first_events_of_a_new_member_reach_every_member() -> None:
+    net, peers = make_cluster(8)
+    late = net.peer("late", join=[where("n2")])
+    net.until(lambda: len(late.members()) == 9, 5)
+    net.broadcast(late, "hello", 1)
+    net.broadcast(late, "hello", 2)
+    net.run(2)
     for peer in peers:
-        assert talk.received(peer.name) == [("late", 1), ("late", 2)]
+        assert net.received(peer.name) == [("late", 1), ("late", 2)]
 
 
 @pytest.mark.parametrize("seconds", [3, 60])
-def test_who_was_cut_off_gets_what_it_missed(seconds: float) -> None:
-    talk, peers = together(5)
-    talk.broadcast(peers[0], "n", 0)
-    talk.run(1)
-    talk.cut(["n4"], ["n0", "n1", "n2", "n3"])
+def test_partitioned_member_receives_missed_events_after_healing(seconds: float) -> None:
+    net, peers = make_cluster(5)
+    net.broadcast(peers[0], "n", 0)
+    net.run(1)
+    net.cut(["n4"], ["n0", "n1", "n2", "n3"])
     for number in range(1, 100):
-        talk.broadcast(peers[0], "n", number)
-        talk.run(seconds / 100)
-    talk.heal()
-    talk.until(lambda: talk.received("n4")[-1] == ("n0", 99), 40)
-    assert talk.received("n4") == [("n0", number) for number in range(100)]
-    assert talk.effects("n4", UserEventsLost) == []
+        net.broadcast(peers[0], "n", number)
+        net.run(seconds / 100)
+    net.heal()
+    net.until(lambda: net.received("n4")[-1] == ("n0", 99), 40)
+    assert net.received("n4") == [("n0", number) for number in range(100)]
+    assert net.effects("n4", UserEventsLost) == []
 
 
-def test_who_missed_more_than_others_keep_is_told_how_much() -> None:
-    talk, peers = together(5)
-    talk.broadcast(peers[0], "n", 0)
-    talk.run(1)
-    talk.cut(["n4"], ["n0", "n1", "n2", "n3"])
+def test_partitioned_member_reports_events_beyond_retention_as_lost() -> None:
+    net, peers = make_cluster(5)
+    net.broadcast(peers[0], "n", 0)
+    net.run(1)
+    net.cut(["n4"], ["n0", "n1", "n2", "n3"])
     for number in range(1, 1000):
-        while wait := peers[0].broadcast_wait(talk.now):
-            talk.run(wait / SECOND)
-        talk.broadcast(peers[0], "n", [number, "x" * 700])
-        talk.run(0.005)
-    talk.heal()
-    talk.until(lambda: talk.received("n4")[-1][1] == [999, "x" * 700], 40)
-    (_, first), *others = talk.received("n4")
+        while wait := peers[0].broadcast_wait(net.now):
+            net.run(wait / SECOND)
+        net.broadcast(peers[0], "n", [number, "x" * 700])
+        net.run(0.005)
+    net.heal()
+    net.until(lambda: net.received("n4")[-1][1] == [999, "x" * 700], 40)
+    (_, first), *others = net.received("n4")
     numbers = [value[0] for _, value in others]
-    (lost,) = talk.effects("n4", UserEventsLost)
+    (lost,) = net.effects("n4", UserEventsLost)
     assert first == 0
     assert numbers == list(range(lost.missed + 1, 1000))
-    assert len(numbers) * 700 > 0.9 * MAX_KEPT_BYTES
+    assert len(numbers) * 700 > 0.9 * MAX_STREAM_BYTES
 
 
-def test_the_last_event_that_somebody_missed_is_repaired_without_another() -> None:
-    talk, peers = together(4)
-    talk.blocked = lambda _, to: to == where("n3")
-    talk.broadcast(peers[0], "n", 0)
-    talk.run(1.0)
-    talk.heal()
-    assert talk.until(lambda: talk.received("n3") == [("n0", 0)], 20) < 15
+def test_loss_of_the_last_event_is_repaired_without_a_later_event() -> None:
+    net, peers = make_cluster(4)
+    net.blocked = lambda _, to: to == where("n3")
+    net.broadcast(peers[0], "n", 0)
+    net.run(1.0)
+    net.heal()
+    assert net.until(lambda: net.received("n3") == [("n0", 0)], 20) < 15
 
 
 # Bounds.
 
 
-def test_a_question_brings_a_bounded_answer_and_only_to_a_member() -> None:
-    talk = Conversation()
-    peer = talk.peer("n0")
-    friend = talk.friend(peer)
+def test_repair_response_is_bounded_and_sent_only_to_members() -> None:
+    net = Conversation()
+    peer = net.peer("n0")
+    friend = net.friend(peer)
     for _ in range(5):
         for _ in range(40):
-            talk.broadcast(peer, "t", "x" * 700)
-        talk.run(GAP)
-    talk.run(300)
+            net.broadcast(peer, "t", "x" * 700)
+        net.run(GOSSIP_INTERVAL_S)
+    net.run(300)
     friend.heard(Broadcast)
-    sent = talk.sent
+    sent = net.sent
     friend.says(peer, Lacking("n0", peer._membership.me.epoch, tuple(range(137, 201))))
-    talk.run(0.01)
-    assert talk.sent - sent <= REPAIR_DATAGRAMS
+    net.run(0.01)
+    assert net.sent - sent <= REPAIR_DATAGRAMS
     assert len(friend.heard(Broadcast)) == REPAIR_DATAGRAMS
-    stranger = talk.puppet("stranger")
-    sent = talk.sent
+    stranger = net.puppet("stranger")
+    sent = net.sent
     stranger.says(peer, Lacking("n0", peer._membership.me.epoch, (200,)))
-    talk.run(0.01)
+    net.run(0.01)
     assert stranger.heard(Broadcast) == []
 
 
-def test_what_is_kept_is_bounded_also_when_many_speak_out_of_turn() -> None:
-    talk, peer, friend = alone_with_a_friend()
+def test_out_of_order_buffers_are_bounded_across_many_origins() -> None:
+    net, peer, friend = peer_with_friend()
     for origin in range(MAX_GAPS + 20):
-        puppet = talk.puppet(f"p{origin}")
+        puppet = net.puppet(f"p{origin}")
         friend.says(peer, Claims((puppet.claim,)))
-        events = [replace_payload(nil(puppet, 1), at) for at in (5, *range(7, 400))]
+        events = [with_sequence(make_event(puppet, 1), at) for at in (5, *range(7, 400))]
         for first in range(0, len(events), 20):
             friend.says(peer, *events[first : first + 20])
     broadcasts = peer._broadcasts
     peer.check()
     assert sum(len(s.waiting) for s in broadcasts._streams.values()) == MAX_GAPS * MAX_WAITING
     assert peer.statistics().users["out of turn"] > 1000
-    assert talk.received("n0") == []
+    assert net.received("n0") == []
 
 
-def replace_payload(event: Broadcast, sequence: int) -> Broadcast:
+def with_sequence(event: Broadcast, sequence: int) -> Broadcast:
     return event._replace(sequence=sequence, payload=b"\x01")
 
 
-def test_a_payload_that_is_none_is_passed_over_and_counted() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    friend.says(peer, nil(friend, 1)._replace(payload=b"\xc1"), nil(friend, 2))
-    assert talk.received("n0") == [(friend.name, 2)]
+def test_malformed_payload_is_skipped_and_counted() -> None:
+    net, peer, friend = peer_with_friend()
+    friend.says(peer, make_event(friend, 1)._replace(payload=b"\xc1"), make_event(friend, 2))
+    assert net.received("n0") == [(friend.name, 2)]
     assert peer.statistics().users["malformed"] == 1
 
 
-def test_an_event_in_our_name_is_not_listened_to() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    talk.broadcast(peer, "t", "ours")
+def test_remote_event_with_the_local_name_is_ignored() -> None:
+    net, peer, friend = peer_with_friend()
+    net.broadcast(peer, "t", "ours")
     friend.says(peer, Broadcast("n0", peer._membership.me.epoch, 2, "t", b"\x01"))
-    assert talk.received("n0") == [("n0", "ours")]
-    assert talk.broadcast(peer, "t") == 2
+    assert net.received("n0") == [("n0", "ours")]
+    assert net.broadcast(peer, "t") == 2
 
 
-def test_a_boot_that_gets_another_number_says_all_again_under_it() -> None:
-    """Its clock went back and its disk is lost: the others know of a later boot of that name."""
-    talk, _ = together(3)
-    talk.kill("n2")
-    again = talk.peer("n2", join=[where("n0")], wall=WALL - 3600 * SECOND)
-    talk.broadcast(again, "t", "early")
-    talk.until(talk.settled, 20)
-    talk.broadcast(again, "t", "late")
-    talk.run(2)
+def test_events_are_resent_after_an_epoch_change() -> None:
+    """Restart a member without its disk and with an earlier clock, so that its epoch is too low."""
+    net, _ = make_cluster(3)
+    net.kill("n2")
+    restarted = net.peer("n2", join=[where("n0")], wall=WALL - 3600 * SECOND)
+    net.broadcast(restarted, "t", "early")
+    net.until(net.settled, 20)
+    net.broadcast(restarted, "t", "late")
+    net.run(2)
     for name in ("n0", "n1"):
-        assert talk.received(name) == [("n2", "early"), ("n2", "late")]
+        assert net.received(name) == [("n2", "early"), ("n2", "late")]
 
 
-def test_a_member_that_failed_is_still_listened_to() -> None:
-    talk, peer, friend = alone_with_a_friend()
+def test_events_from_a_failed_member_are_still_delivered() -> None:
+    net, peer, friend = peer_with_friend()
     known = peer._membership.get(friend.name)
     assert known is not None
-    peer._membership._fail(known._replace(state=State.FAILED, accuser="n0"), known, talk.now)
-    friend.says(peer, nil(friend, 1))
-    assert talk.received("n0") == [(friend.name, 1)]
+    peer._membership._fail(known._replace(state=State.FAILED, accuser="n0"), known, net.now)
+    friend.says(peer, make_event(friend, 1))
+    assert net.received("n0") == [(friend.name, 1)]

@@ -1,4 +1,4 @@
-"""Questions reach those they are meant for, and each answer comes back once, if a way is left."""
+"""Tests for query filters, and for the reliable delivery of responses."""
 
 from __future__ import annotations
 
@@ -32,49 +32,51 @@ NIL = b"\xc0"
 
 
 def cluster(count: int) -> tuple[Conversation, list[Peer]]:
-    talk = Conversation()
+    net = Conversation()
     roles = ["web", "db", "web-old"]
     join = [address("n0")]
     for n in range(count):
-        talk.peer(f"n{n}", join=join if n else [], tags={"role": roles[n % 3]})
-    talk.until(talk.settled, 20)
-    return talk, list(talk.peers.values())
+        net.peer(f"n{n}", join=join if n else [], tags={"role": roles[n % 3]})
+    net.until(net.settled, 20)
+    return net, list(net.peers.values())
 
 
-def answer_all(talk: Conversation, value: Any = None) -> list[str]:
-    """Everybody who was asked and has not answered does so, with his name; who that was."""
-    asked = [(who, effect) for _, who, effect in talk.users if isinstance(effect, QueryAsked)]
+def answer_all(net: Conversation, value: Any = None) -> list[str]:
+    """Answer every pending query with `value` or the responder's name, and return the
+    responders.
+    """
+    asked = [(who, effect) for _, who, effect in net.users if isinstance(effect, QueryAsked)]
     done = [
         who
         for who, effect in asked
-        if effect.id in talk.peers[who]._messaging.queries._asked
-        and talk.answer(talk.peers[who], effect, value or who)
+        if effect.id in net.peers[who]._messaging.queries._asked
+        and net.answer(net.peers[who], effect, value or who)
     ]
     return sorted(done)
 
 
-def answers(talk: Conversation, name: str) -> dict[str, Any]:
-    told = talk.effects(name, QueryAnswered)
-    assert len({effect.responder for effect in told}) == len(told)
-    return {effect.responder: effect.payload for effect in told}
+def answers(net: Conversation, name: str) -> dict[str, Any]:
+    effects = net.effects(name, QueryAnswered)
+    assert len({effect.responder for effect in effects}) == len(effects)
+    return {effect.responder: effect.payload for effect in effects}
 
 
-def test_everybody_is_asked_and_when_all_have_answered_it_is_over() -> None:
-    talk, peers = cluster(6)
-    number = talk.query(peers[1], "load", {"since": 5}, timeout=10)
-    talk.run(0.02)
-    asked = talk.effects("n4", QueryAsked)
+def test_query_completes_when_every_member_has_responded() -> None:
+    net, peers = cluster(6)
+    number = net.query(peers[1], "load", {"since": 5}, timeout=10)
+    net.run(0.02)
+    asked = net.effects("n4", QueryAsked)
     assert [(a.topic, a.payload, a.timeout) for a in asked] == [("load", {"since": 5}, 10 * SECOND)]
-    assert answer_all(talk) == sorted(talk.peers)
-    talk.run(0.02)
-    assert answers(talk, "n1") == {name: name for name in talk.peers}
-    assert talk.effects("n1", QueryDone) == [QueryDone(number, ())]
-    talk.run(20)
-    assert talk.effects("n1", QueryDone) == [QueryDone(number, ())]
+    assert answer_all(net) == sorted(net.peers)
+    net.run(0.02)
+    assert answers(net, "n1") == {name: name for name in net.peers}
+    assert net.effects("n1", QueryDone) == [QueryDone(number, ())]
+    net.run(20)
+    assert net.effects("n1", QueryDone) == [QueryDone(number, ())]
 
 
 @pytest.mark.parametrize(
-    ("meant", "expected"),
+    ("selector", "expected"),
     [
         ({"names": ["n2", "n3"]}, ["n2", "n3"]),
         ({"tags": {"role": "web"}}, ["n0", "n3"]),
@@ -84,178 +86,181 @@ def test_everybody_is_asked_and_when_all_have_answered_it_is_over() -> None:
         ({"patterns": {"zone": "*"}}, []),
     ],
 )
-def test_it_is_for_those_that_were_selected(meant: dict[str, Any], expected: list[str]) -> None:
-    talk, peers = cluster(6)
-    talk.query(peers[0], "q", where=where(**meant), timeout=1)
-    talk.run(0.02)
-    assert answer_all(talk) == expected
-    talk.run(0.02)
-    assert sorted(answers(talk, "n0")) == expected
-    assert talk.effects("n0", QueryDone)[0].silent == ()
+def test_query_is_delivered_only_to_selected_members(
+    selector: dict[str, Any], expected: list[str]
+) -> None:
+    net, peers = cluster(6)
+    net.query(peers[0], "q", where=where(**selector), timeout=1)
+    net.run(0.02)
+    assert answer_all(net) == expected
+    net.run(0.02)
+    assert sorted(answers(net, "n0")) == expected
+    assert net.effects("n0", QueryDone)[0].silent == ()
 
 
-def test_who_is_silent_is_named_when_the_time_is_up() -> None:
-    talk, peers = cluster(4)
-    number = talk.query(peers[0], "q", timeout=0.5)
-    talk.run(0.02)
-    for who, asked in [(w, e) for _, w, e in talk.users if isinstance(e, QueryAsked)][:3]:
-        talk.answer(talk.peers[who], asked, 1)
-    talk.run(0.4)
-    assert talk.effects("n0", QueryDone) == []
-    talk.run(0.2)
-    (done,) = talk.effects("n0", QueryDone)
+def test_timed_out_query_lists_the_unresponsive_members() -> None:
+    net, peers = cluster(4)
+    number = net.query(peers[0], "q", timeout=0.5)
+    net.run(0.02)
+    for who, asked in [(w, e) for _, w, e in net.users if isinstance(e, QueryAsked)][:3]:
+        net.answer(net.peers[who], asked, 1)
+    net.run(0.4)
+    assert net.effects("n0", QueryDone) == []
+    net.run(0.2)
+    (done,) = net.effects("n0", QueryDone)
     assert done.query == number
     assert len(done.silent) == 1
-    assert answer_all(talk) == []  # too late
-    talk.run(1)
-    assert len(answers(talk, "n0")) == 3
-    assert talk.peers[done.silent[0]].statistics().users["late answers"] == 1
+    # The query has expired.
+    assert answer_all(net) == []
+    net.run(1)
+    assert len(answers(net, "n0")) == 3
+    assert net.peers[done.silent[0]].statistics().users["late answers"] == 1
 
 
-def test_who_declines_is_not_waited_for_and_gives_no_answer() -> None:
-    talk, peers = cluster(3)
-    number = talk.query(peers[0], "q", timeout=10)
-    talk.run(0.02)
-    for _, who, effect in list(talk.users):
+def test_declined_query_completes_without_a_response() -> None:
+    net, peers = cluster(3)
+    number = net.query(peers[0], "q", timeout=10)
+    net.run(0.02)
+    for _, who, effect in list(net.users):
         if isinstance(effect, QueryAsked):
-            talk.peers[who].decline(effect.id, talk.now)
-            talk._perform(talk.peers[who])
-    talk.run(0.02)
-    assert talk.effects("n0", QueryDone) == [QueryDone(number, ())]
-    assert answers(talk, "n0") == {}
+            net.peers[who].decline(effect.id, net.now)
+            net._perform(net.peers[who])
+    net.run(0.02)
+    assert net.effects("n0", QueryDone) == [QueryDone(number, ())]
+    assert answers(net, "n0") == {}
 
 
-def test_who_fails_meanwhile_is_not_waited_for() -> None:
-    talk, peers = cluster(4)
-    talk.query(peers[0], "q", timeout=300)
-    talk.run(0.02)
-    talk.kill("n3")
-    talk.users = [told for told in talk.users if told[1] != "n3"]
-    answer_all(talk)
-    talk.run(1)
-    assert talk.effects("n0", QueryDone) == []
-    talk.until(lambda: talk.effects("n0", QueryDone) != [], 20)
+def test_query_stops_waiting_for_a_member_that_fails() -> None:
+    net, peers = cluster(4)
+    net.query(peers[0], "q", timeout=300)
+    net.run(0.02)
+    net.kill("n3")
+    net.users = [effect for effect in net.users if effect[1] != "n3"]
+    answer_all(net)
+    net.run(1)
+    assert net.effects("n0", QueryDone) == []
+    net.until(lambda: net.effects("n0", QueryDone) != [], 20)
 
 
 @pytest.mark.parametrize("relays", [0, 3])
-def test_loss_loses_no_answer_and_none_comes_twice(relays: int) -> None:
-    talk, peers = cluster(8)
-    talk.loss, talk.duplicate, talk.jitter = 0.25, 0.25, 0.01
+def test_responses_arrive_exactly_once_despite_loss_and_duplication(relays: int) -> None:
+    net, peers = cluster(8)
+    net.loss, net.duplicate, net.jitter = 0.25, 0.25, 0.01
     for _ in range(5):
-        talk.query(peers[0], "q", timeout=20, relays=relays)
-        talk.run(3)
-        answer_all(talk)
-        talk.run(5)
-        assert sorted(answers(talk, "n0")) == sorted(talk.peers)
-        talk.users.clear()
+        net.query(peers[0], "q", timeout=20, relays=relays)
+        net.run(3)
+        answer_all(net)
+        net.run(5)
+        assert sorted(answers(net, "n0")) == sorted(net.peers)
+        net.users.clear()
     assert all(not peer._messaging.queries._unacked for peer in peers)
     assert peers[0].statistics().users["known answers"] > 0
 
 
-def test_a_link_that_is_down_one_way_does_not_lose_an_answer() -> None:
-    talk, peers = cluster(5)
-    talk.blocked = lambda a, b: (a, b) == (address("n3"), address("n0"))
-    talk.query(peers[0], "q", timeout=2, relays=1)
-    talk.run(0.02)
-    answer_all(talk)
-    talk.run(0.02)
-    assert "n3" in answers(talk, "n0")
-    talk.users.clear()
-    talk.query(peers[0], "q", timeout=2)
-    talk.run(0.02)
-    answer_all(talk)
-    talk.run(0.2)
-    assert "n3" in answers(talk, "n0"), "the second time, it goes through another one in any case"
+def test_response_is_relayed_around_a_one_way_link_failure() -> None:
+    net, peers = cluster(5)
+    net.blocked = lambda a, b: (a, b) == (address("n3"), address("n0"))
+    net.query(peers[0], "q", timeout=2, relays=1)
+    net.run(0.02)
+    answer_all(net)
+    net.run(0.02)
+    assert "n3" in answers(net, "n0")
+    net.users.clear()
+    net.query(peers[0], "q", timeout=2)
+    net.run(0.02)
+    answer_all(net)
+    net.run(0.2)
+    assert "n3" in answers(net, "n0"), "a retransmission must always use a relay"
     assert not peers[3]._messaging.queries._unacked
 
 
-def test_an_answer_is_sent_a_bounded_number_of_times() -> None:
-    talk, peers = cluster(3)
-    talk.query(peers[0], "q", timeout=100)
-    talk.run(0.02)
-    talk.blocked = lambda _, to: to == address("n0")
-    talk.listening = True
-    answer_all(talk)
-    talk.run(90)
-    sent = [m for who, m in talk.overheard() if isinstance(m, Answer) and who == m.responder]
+def test_response_retransmissions_are_bounded() -> None:
+    net, peers = cluster(3)
+    net.query(peers[0], "q", timeout=100)
+    net.run(0.02)
+    net.blocked = lambda _, to: to == address("n0")
+    net.listening = True
+    answer_all(net)
+    net.run(90)
+    sent = [m for who, m in net.overheard() if isinstance(m, Answer) and who == m.responder]
     assert len(sent) <= 2 * (6 + 5)
     assert peers[1].statistics().users["unacknowledged answers"] == 1
 
 
-# What is refused.
+# Validation and limits.
 
 
-def alone_with_a_friend() -> tuple[Conversation, Peer, Puppet]:
-    talk = Conversation()
-    peer = talk.peer("n0")
-    return talk, peer, talk.friend(peer)
+def peer_with_friend() -> tuple[Conversation, Peer, Puppet]:
+    net = Conversation()
+    peer = net.peer("n0")
+    return net, peer, net.friend(peer)
 
 
-def test_an_answer_is_taken_from_a_member_once_and_to_an_open_query_alone() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    boot = peer._membership.me.epoch
-    talk.query(peer, "q", timeout=1, where=where(names=[friend.name, "late"]))
+def test_response_is_accepted_once_from_a_member_for_an_open_query() -> None:
+    net, peer, friend = peer_with_friend()
+    epoch = peer._membership.me.epoch
+    net.query(peer, "q", timeout=1, where=where(names=[friend.name, "late"]))
     friend.heard(Query)
-    friend.says(peer, Answer("n0", boot, 7, friend.name, NIL))
-    friend.says(peer, Answer("n0", boot + 1, 1, friend.name, NIL))
-    friend.says(peer, Answer("n0", boot, 1, "nobody", NIL))
-    talk.puppet("stranger").says(peer, Answer("n0", boot, 1, friend.name, NIL))
-    friend.says(peer, Answer("n0", boot, 1, friend.name, b"\xc1"))
-    assert talk.effects("n0", QueryAnswered) == []
-    friend.says(peer, Answer("n0", boot, 1, friend.name, b"\x05"))
-    friend.says(peer, Answer("n0", boot, 1, friend.name, b"\x06"))
-    assert talk.effects("n0", QueryAnswered) == [QueryAnswered(1, friend.name, 5)]
+    friend.says(peer, Answer("n0", epoch, 7, friend.name, NIL))
+    friend.says(peer, Answer("n0", epoch + 1, 1, friend.name, NIL))
+    friend.says(peer, Answer("n0", epoch, 1, "nobody", NIL))
+    net.puppet("stranger").says(peer, Answer("n0", epoch, 1, friend.name, NIL))
+    friend.says(peer, Answer("n0", epoch, 1, friend.name, b"\xc1"))
+    assert net.effects("n0", QueryAnswered) == []
+    friend.says(peer, Answer("n0", epoch, 1, friend.name, b"\x05"))
+    friend.says(peer, Answer("n0", epoch, 1, friend.name, b"\x06"))
+    assert net.effects("n0", QueryAnswered) == [QueryAnswered(1, friend.name, 5)]
     counts = peer.statistics().users
     assert (counts["stray answers"], counts["late answers"], counts["malformed"]) == (2, 2, 1)
 
 
-def test_who_is_not_the_asker_passes_an_answer_on_once_and_only_from_its_author() -> None:
-    talk, peer, friend = alone_with_a_friend()
-    other = talk.friend(peer, "other")
+def test_relay_forwards_a_response_or_ack_only_from_its_author() -> None:
+    net, peer, friend = peer_with_friend()
+    other = net.friend(peer, "other")
     answer = Answer("other", WALL, 1, friend.name, NIL)
     friend.says(peer, answer)
-    talk.run(0.01)
+    net.run(0.01)
     assert other.heard(Answer) == [answer]
     other.says(peer, answer)
     friend.says(peer, answer._replace(boot=WALL - 1), answer._replace(asker="nobody"))
-    talk.run(0.01)
+    net.run(0.01)
     assert other.heard(Answer) == []
-    receipt = Answered("other", WALL, 1, friend.name)
-    other.says(peer, receipt)
-    talk.run(0.01)
-    assert friend.heard(Answered) == [receipt]
-    friend.says(peer, receipt)
-    talk.run(0.01)
+    ack = Answered("other", WALL, 1, friend.name)
+    other.says(peer, ack)
+    net.run(0.01)
+    assert friend.heard(Answered) == [ack]
+    friend.says(peer, ack)
+    net.run(0.01)
     assert friend.heard(Answered) == []
 
 
-def test_queries_are_bounded_on_both_sides() -> None:
-    talk, peer, friend = alone_with_a_friend()
+def test_open_and_incoming_queries_are_bounded() -> None:
+    net, peer, friend = peer_with_friend()
     for round_ in range(2):
         for _ in range(MAX_OPEN // 2):
-            talk.query(peer, "q", timeout=60)
-        talk.run(0.3)
+            net.query(peer, "q", timeout=60)
+        net.run(0.3)
         assert len(peer._messaging.queries._open) == MAX_OPEN // 2 * (round_ + 1)
     with pytest.raises(TooManyEvents, match="64 queries are open"):
-        talk.query(peer, "q")
+        net.query(peer, "q")
     peer.cancel_query(1)
-    talk.query(peer, "q")
+    net.query(peer, "q")
     for sequence in range(1, MAX_ASKED + 9):
         friend.says(peer, Query(friend.name, WALL, sequence, "q", NIL, 9, 0, Where()))
     assert len(peer._messaging.queries._asked) == MAX_ASKED
     peer.check()
 
 
-def test_what_cannot_be_carried_is_refused() -> None:
-    _, peer, _ = alone_with_a_friend()
+def test_invalid_query_arguments_are_rejected() -> None:
+    _, peer, _ = peer_with_friend()
     many = {"names": ["n0"] * 17}
     for options in (many, {"names": [""]}, {"tags": {"a": "b" * 256}}, {"tags": {"a": 1}}):
         with pytest.raises(ValueError, match="a selection"):
             where(**options)
-    with pytest.raises(ValueError, match="at most 4 relays"):
+    with pytest.raises(ValueError, match="relays must be an integer from 0 to 4"):
         peer.query("q", 1, SECOND, 0, relays=5)
     for timeout in (0, 999_999, 4000 * SECOND):
-        with pytest.raises(ValueError, match="a query waits from"):
+        with pytest.raises(ValueError, match="query timeout must be between"):
             peer.query("q", 1, timeout, 0)
     with pytest.raises(ValueError, match="at most 67584 bytes"):
         peer.query("q", "x" * MAX_LARGE_PAYLOAD, SECOND, 0)
@@ -264,12 +269,12 @@ def test_what_cannot_be_carried_is_refused() -> None:
     assert peer.effects() == []
 
 
-def test_queries_and_broadcasts_share_one_order() -> None:
-    talk, peer, friend = alone_with_a_friend()
+def test_queries_and_broadcasts_share_one_sequence() -> None:
+    net, peer, friend = peer_with_friend()
     query = Query(friend.name, WALL, 2, "q", NIL, 1000, 0, Where())
     friend.says(peer, Broadcast(friend.name, WALL, 3, "t", NIL), query)
-    assert talk.users == []
+    assert net.users == []
     friend.says(peer, Broadcast(friend.name, WALL, 1, "t", NIL))
-    kinds = [type(effect).__name__ for _, _, effect in talk.users]
+    kinds = [type(effect).__name__ for _, _, effect in net.users]
     assert kinds in (["UserEvent", "QueryAsked", "UserEvent"], [])
     assert kinds

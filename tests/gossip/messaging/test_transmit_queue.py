@@ -1,4 +1,4 @@
-"""Events that ride on datagrams: the least-sent first, and not at the cost of claims."""
+"""Tests for the queue of piggybacked events, and for sharing datagrams with rumors."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from coterie.gossip.wire.user_messages import Broadcast, encode_user
 from tests.gossip.conversation import WALL, Conversation, claim
 
 
-def test_the_least_sent_go_first_each_a_limited_number_of_times() -> None:
+def test_least_transmitted_events_are_sent_first_up_to_the_limit() -> None:
     transmit_queue = TransmitQueue()
     for text in (b"first" * 4, b"second" * 4):
         transmit_queue.add(text, 0)
@@ -22,7 +22,7 @@ def test_the_least_sent_go_first_each_a_limited_number_of_times() -> None:
     assert transmit_queue.take(99, 3) == []
 
 
-def test_what_does_not_fit_is_passed_over_and_waits() -> None:
+def test_oversized_event_is_skipped_and_stays_queued() -> None:
     transmit_queue = TransmitQueue()
     transmit_queue.add(b"x" * 50, 0)
     transmit_queue.add(b"y" * 20, 1)
@@ -31,7 +31,7 @@ def test_what_does_not_fit_is_passed_over_and_waits() -> None:
     assert transmit_queue.take(50, 9) == [b"x" * 50]
 
 
-def test_beyond_the_bound_the_most_sent_is_dropped() -> None:
+def test_full_queue_drops_the_most_transmitted_event() -> None:
     transmit_queue = TransmitQueue()
     transmit_queue.add(b"old", 7)
     for _ in range(MAX_QUEUED):
@@ -41,28 +41,28 @@ def test_beyond_the_bound_the_most_sent_is_dropped() -> None:
     assert b"old" not in transmit_queue.take(10**6, 9)
 
 
-def test_neither_news_nor_events_starve_the_other() -> None:
-    """Both have more to say than fits: events get a third of the datagrams, news two thirds."""
-    talk = Conversation()
-    peer = talk.peer("n0")
-    friend = talk.friend(peer)
-    talk.run(60)
+def test_rumors_and_events_do_not_starve_each_other() -> None:
+    """With both queues backlogged, events get a third of the datagrams and rumors get the rest."""
+    net = Conversation()
+    peer = net.peer("n0")
+    friend = net.friend(peer)
+    net.run(60)
     membership, outbox = peer._membership, peer._outbox
     for number in range(200):
         event = Broadcast("n0", WALL, number + 1, "t", b"x" * 700)
         outbox.transmit_queue.add(encode_user(event), 0)
-    news = events = 0
+    rumors = events = 0
     for _ in range(30):
         for number in range(40):
-            membership.rumors.spread(f"m{number}", bytes_of(number))
+            membership.rumors.spread(f"m{number}", encoded_claim(number))
         outbox.send(friend.claim)
         *_, transmit = peer.effects()
         messages = decode_datagram(friend.sealer.open(transmit.datagram)).messages  # type: ignore[union-attr]
-        news += sum(len(m.claims) > 4 for m in messages if isinstance(m, Claims))
+        rumors += sum(len(m.claims) > 4 for m in messages if isinstance(m, Claims))
         events += sum(isinstance(message, Broadcast) for message in messages)
     assert events == 10
-    assert news == 20
+    assert rumors == 20
 
 
-def bytes_of(number: int) -> bytes:
+def encoded_claim(number: int) -> bytes:
     return encode_claim(claim(f"m{number}", tags=(("key", "v" * 20),)))

@@ -1,4 +1,4 @@
-"""Where members are: told on answers, seldom, and only as much is kept as there are members."""
+"""Tests for piggybacking network coordinates on acks, and for estimating round-trip times."""
 
 from __future__ import annotations
 
@@ -8,136 +8,145 @@ from coterie.gossip import Timing
 from coterie.gossip.coordinates import Coordinate
 from coterie.gossip.member import State
 from coterie.gossip.members.membership import Membership
-from coterie.gossip.probing.coordinate_client import BURST, COST, RETELL, CoordinateClient
+from coterie.gossip.probing.coordinate_client import (
+    ACKS_PER_COORDINATE,
+    MAX_COORDINATE_BURST,
+    RESEND_ACKS_PER_MEMBER,
+    CoordinateClient,
+)
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.messages import Ack, Position, Probe
 from tests.gossip.components import table_of
 from tests.gossip.conversation import Conversation, claim, hashes, identity, where
 
 ORIGIN = Coordinate()
-THERE = Coordinate((0.010, *[0.0] * 7), error=0.1)
+REMOTE_COORDINATE = Coordinate((0.010, *[0.0] * 7), error=0.1)
 
 
-def among(*names: str) -> tuple[CoordinateClient, Membership]:
+def make_client(*names: str) -> tuple[CoordinateClient, Membership]:
     membership = table_of(claim("me"), identity("me"), Timing.lan(), Timers())
     for name in names:
         membership.apply(claim(name, address=where(name)), 0)
     return CoordinateClient(membership), membership
 
 
-def told(positions: CoordinateClient, *names: str) -> list[str]:
-    """To whom our coordinate went, when these asked one after the other."""
-    return [name for name in names if positions.piggyback(name)]
+def recipients(client: CoordinateClient, *names: str) -> list[str]:
+    """Simulate an ack to each of `names`, and return the names that were sent the coordinate."""
+    return [name for name in names if client.piggyback(name)]
 
 
-def test_everybody_is_told_once() -> None:
-    positions, _ = among("a", "b")
-    assert told(positions, "a", "b", "a", "b", "a") == ["a", "b"]
+def test_coordinate_is_sent_to_each_member_once() -> None:
+    client, _ = make_client("a", "b")
+    assert recipients(client, "a", "b", "a", "b", "a") == ["a", "b"]
 
 
-def test_who_is_not_in_the_table_is_not_told() -> None:
-    positions, _ = among("a")
-    assert told(positions, "stranger", "a") == ["a"]
-    positions.check()
+def test_coordinate_is_not_sent_to_unknown_members() -> None:
+    client, _ = make_client("a")
+    assert recipients(client, "stranger", "a") == ["a"]
+    client.check()
 
 
-def test_at_most_one_answer_in_a_few_carries_it() -> None:
+def test_coordinate_piggybacking_is_rate_limited() -> None:
     names = [f"n{number}" for number in range(200)]
-    positions, _ = among(*names)
-    assert names[:BURST] == told(positions, *names[:BURST])
-    most = BURST + 200 // COST
-    assert most - 2 <= BURST + len(told(positions, *names[BURST:])) <= most
+    client, _ = make_client(*names)
+    assert names[:MAX_COORDINATE_BURST] == recipients(client, *names[:MAX_COORDINATE_BURST])
+    limit = MAX_COORDINATE_BURST + 200 // ACKS_PER_COORDINATE
+    assert (
+        limit - 2
+        <= MAX_COORDINATE_BURST + len(recipients(client, *names[MAX_COORDINATE_BURST:]))
+        <= limit
+    )
 
 
-def test_who_moved_tells_so() -> None:
-    positions, _ = among("a", "b")
-    told(positions, "a", "b")
-    positions.on_position(Position(THERE), "a")
-    positions.measured("a", 0.050)
-    assert told(positions, "a", "b", "a", "b") == ["a", "b"]
+def test_coordinate_is_resent_after_a_significant_move() -> None:
+    client, _ = make_client("a", "b")
+    recipients(client, "a", "b")
+    client.on_position(Position(REMOTE_COORDINATE), "a")
+    client.measured("a", 0.050)
+    assert recipients(client, "a", "b", "a", "b") == ["a", "b"]
 
 
-def test_a_small_move_is_not_worth_telling() -> None:
-    positions, _ = among("a")
-    positions.on_position(Position(THERE), "a")
+def test_coordinate_is_not_resent_after_a_small_move() -> None:
+    client, _ = make_client("a")
+    client.on_position(Position(REMOTE_COORDINATE), "a")
     for _ in range(500):
-        positions.measured("a", 0.020)
-    told(positions, "a")
-    positions.measured("a", 0.0201)
-    assert told(positions, "a") == []
+        client.measured("a", 0.020)
+    recipients(client, "a")
+    client.measured("a", 0.0201)
+    assert recipients(client, "a") == []
 
 
-def test_as_an_answer_may_be_lost_it_is_told_again() -> None:
-    positions, _ = among("a", "b")
-    answers = ["a", "b"] * (RETELL * 2)
-    assert told(positions, *answers).count("a") == 2
+def test_coordinate_is_resent_periodically_in_case_of_loss() -> None:
+    client, _ = make_client("a", "b")
+    acks = ["a", "b"] * (RESEND_ACKS_PER_MEMBER * 2)
+    assert recipients(client, *acks).count("a") == 2
 
 
-def test_a_new_boot_is_told_anew_and_its_place_is_unknown() -> None:
-    positions, _ = among("a", "b")
-    told(positions, "a")
-    positions.on_position(Position(THERE), "a")
-    positions.on_position(Position(ORIGIN), "b")
-    assert positions.rtt("a", "b") is not None
-    positions.forget("a")
-    assert positions.rtt("a", "b") is None
-    assert told(positions, "a") == ["a"]
+def test_forget_discards_the_remote_coordinate_and_resends_the_local_coordinate() -> None:
+    client, _ = make_client("a", "b")
+    recipients(client, "a")
+    client.on_position(Position(REMOTE_COORDINATE), "a")
+    client.on_position(Position(ORIGIN), "b")
+    assert client.rtt("a", "b") is not None
+    client.forget("a")
+    assert client.rtt("a", "b") is None
+    assert recipients(client, "a") == ["a"]
 
 
-def test_only_the_places_of_those_who_are_there_are_kept() -> None:
-    positions, membership = among("a", "b")
+def test_only_coordinates_of_live_members_are_stored() -> None:
+    client, membership = make_client("a", "b")
     membership.apply(claim("b", state=State.LEFT), 0)
     for name in ("a", "b", "stranger"):
-        positions.on_position(Position(THERE), name)
-    assert list(positions._known) == ["a"]
+        client.on_position(Position(REMOTE_COORDINATE), name)
+    assert list(client._known) == ["a"]
 
 
-def test_a_round_trip_is_as_measured_or_as_the_coordinates_tell() -> None:
-    positions, membership = among("a", "b", "c")
-    positions.on_position(Position(THERE), "a")
-    positions.on_position(Position(ORIGIN), "b")
-    assert positions.rtt("a", "b") == positions.rtt("b", "a") == pytest.approx(0.010, rel=0.01)
-    assert positions.rtt("me", "b") == pytest.approx(20e-6)
+def test_rtt_prefers_measurements_and_falls_back_to_coordinates() -> None:
+    client, membership = make_client("a", "b", "c")
+    client.on_position(Position(REMOTE_COORDINATE), "a")
+    client.on_position(Position(ORIGIN), "b")
+    assert client.rtt("a", "b") == client.rtt("b", "a") == pytest.approx(0.010, rel=0.01)
+    assert client.rtt("me", "b") == pytest.approx(20e-6)
     membership.rtt.note("b", round(0.033 * 10**9))
-    assert positions.rtt("me", "b") == positions.rtt("b", "me") == 0.033
-    assert positions.rtt("a", "c") is None
-    assert positions.rtt("me", "c") is None
-    assert positions.rtt("a", "stranger") is None
-    assert (positions.rtt("a", "a"), positions.rtt("nobody", "nobody")) == (0.0, None)
+    assert client.rtt("me", "b") == client.rtt("b", "me") == 0.033
+    assert client.rtt("a", "c") is None
+    assert client.rtt("me", "c") is None
+    assert client.rtt("a", "stranger") is None
+    assert (client.rtt("a", "a"), client.rtt("nobody", "nobody")) == (0.0, None)
     assert [member.rtt for member in membership.members()] == [
-        positions.rtt("me", "a"), 0.033, None, None,
+        client.rtt("me", "a"), 0.033, None, None,
     ]  # fmt: skip
 
 
-def test_what_was_measured_of_somebody_unknown_moves_nobody() -> None:
-    positions, _ = among("a")
-    positions.measured("a", 0.1)
-    assert positions._vivaldi.coordinate == ORIGIN
+def test_sample_without_a_remote_coordinate_is_ignored() -> None:
+    client, _ = make_client("a")
+    client.measured("a", 0.1)
+    assert client._vivaldi.coordinate == ORIGIN
 
 
-# Among peers.
+# Complete peers.
 
 
-def test_a_coordinate_goes_before_the_answer() -> None:
-    talk = Conversation()
-    peer = talk.peer("n0")
-    friend = talk.friend(peer)
+def test_coordinate_precedes_the_ack() -> None:
+    net = Conversation()
+    peer = net.peer("n0")
+    friend = net.friend(peer)
     for sequence in (7, 8):
         friend.says(peer, Probe(sequence, "n0", *hashes(peer), 0))
-    talk.run(0.001)
+    net.run(0.001)
     friend.expects(
         Position(Coordinate.unpacked(ORIGIN.packed())),
         Ack(7, *hashes(peer)), Ack(8, *hashes(peer)),
     )  # fmt: skip
 
 
-def test_members_estimate_round_trips_that_they_never_measured() -> None:
-    """Two sites, 20 ms apart; within one the round trip is 1 ms."""
-    talk = Conversation()
+def test_members_estimate_unmeasured_round_trip_times() -> None:
+    """Use two sites, with a round-trip time of 20 ms between them and 1 ms within each."""
+    net = Conversation()
     sites = {where(f"n{number}"): number % 2 for number in range(6)}
-    talk.delay_between = lambda a, b: 0.0005 if sites[a] == sites[b] else 0.010
-    peers = talk.cluster(6)
-    talk.run(400)
+    net.delay_between = lambda a, b: 0.0005 if sites[a] == sites[b] else 0.010
+    peers = net.cluster(6)
+    net.run(400)
     n0 = peers[0]
     assert n0.rtt("n2", "n4") == pytest.approx(0.001, rel=0.35)
     assert n0.rtt("n1", "n2") == pytest.approx(0.020, rel=0.15)
@@ -145,29 +154,29 @@ def test_members_estimate_round_trips_that_they_never_measured() -> None:
     assert all(member.rtt is not None for member in n0.members() if member.name != "n0")
 
 
-def test_nothing_is_kept_of_who_left() -> None:
-    talk = Conversation()
-    peers = talk.cluster(3)
-    talk.run(10)
-    positions = peers[0]._coordinates
-    assert positions._known.keys() == positions._told.keys() == {"n1", "n2"}
-    talk.leave(peers[1])
-    talk.run(2)
-    assert positions._known.keys() == positions._told.keys() == {"n2"}
-    assert positions._vivaldi._latest.keys() == {"n2"}
+def test_coordinate_state_is_discarded_when_a_member_leaves() -> None:
+    net = Conversation()
+    peers = net.cluster(3)
+    net.run(10)
+    client = peers[0]._coordinates
+    assert client._known.keys() == client._told.keys() == {"n1", "n2"}
+    net.leave(peers[1])
+    net.run(2)
+    assert client._known.keys() == client._told.keys() == {"n2"}
+    assert client._vivaldi._latest.keys() == {"n2"}
 
 
-def test_a_position_from_a_stranger_or_a_broken_one_changes_nothing() -> None:
-    talk = Conversation()
-    peer = talk.peer("n0")
-    friend = talk.friend(peer)
-    friend.says(peer, Position(THERE))
+def test_malformed_coordinate_or_unknown_sender_is_ignored() -> None:
+    net = Conversation()
+    peer = net.peer("n0")
+    friend = net.friend(peer)
+    friend.says(peer, Position(REMOTE_COORDINATE))
     assert peer._coordinates._known.keys() == {"friend"}
     before = peer.statistics().dropped
     good = Coordinate().packed()
     for bad in (b"\x92\x1e\xc4\x16\x0a" + good[1:], b"\x92\x1e\xc4\x02ab", b"\x91\x1e"):
-        talk.give(peer, friend.sealed(bad), friend.address)
+        net.give(peer, friend.sealed(bad), friend.address)
     assert peer.statistics().dropped == {**before, "malformed": 3}
-    talk.puppet("stranger").says(peer, Position(THERE))
+    net.puppet("stranger").says(peer, Position(REMOTE_COORDINATE))
     assert peer._coordinates._known.keys() == {"friend"}
     peer.check()

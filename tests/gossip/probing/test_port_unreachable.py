@@ -1,4 +1,4 @@
-"""Refusals: our own probes are recognised in what hosts quote, and nothing else is."""
+"""Tests for matching ICMP port unreachable errors to probes, and for rejecting forged errors."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from coterie.gossip.probing import port_unreachable as module
-from coterie.gossip.probing.port_unreachable import QUOTED_BYTES, Refusals
+from coterie.gossip.probing.port_unreachable import MIN_QUOTED_BYTES, Refusals
 from coterie.gossip.wire.envelope import CALL, MAX_PLAIN, NONCE_BYTES, Sealer
 from coterie.gossip.wire.messages import Ack, Probe, ProbeRequest
 from tests.gossip.conversation import SECOND, WALL, Conversation, Puppet
@@ -16,18 +16,18 @@ from tests.gossip.conversation import SECOND, WALL, Conversation, Puppet
 CHANNEL = Sealer(b"secret", Random(1).randbytes)
 
 
-class Table:
-    """A table of refusals, and what it told."""
+class Harness:
+    """Wraps `Refusals` and records the matched sequence numbers."""
 
     def __init__(self) -> None:
         self.drops: Counter[str] = Counter()
-        self.told: list[int] = []
+        self.matched: list[int] = []
         self.refusals = Refusals(self.drops)
 
     def refused(self, quoted: bytes) -> None:
         probe = self.refusals.refused(quoted)
         if probe is not None:
-            self.told.append(probe)
+            self.matched.append(probe)
 
     def probed(self, sequence: int, plain: bytes = b"a probe") -> bytes:
         datagram = CHANNEL.seal(plain)
@@ -36,155 +36,159 @@ class Table:
 
 
 @pytest.fixture
-def table() -> Table:
-    return Table()
+def harness() -> Harness:
+    return Harness()
 
 
-def test_a_refused_probe_is_told_with_its_number(table: Table) -> None:
-    first, second = table.probed(1), table.probed(2)
-    table.refused(second)
-    table.refused(first)
-    assert table.told == [2, 1]
-    assert table.drops == {}
+def test_error_is_matched_to_the_probe_sequence_number(harness: Harness) -> None:
+    first, second = harness.probed(1), harness.probed(2)
+    harness.refused(second)
+    harness.refused(first)
+    assert harness.matched == [2, 1]
+    assert harness.drops == {}
 
 
-@pytest.mark.parametrize("size", [QUOTED_BYTES, QUOTED_BYTES + 1, 520])
-def test_the_beginning_is_enough(table: Table, size: int) -> None:
-    datagram = table.probed(1, bytes(MAX_PLAIN))
-    table.refused(datagram[:size])
-    assert table.told == [1]
+@pytest.mark.parametrize("size", [MIN_QUOTED_BYTES, MIN_QUOTED_BYTES + 1, 520])
+def test_truncated_quote_matches(harness: Harness, size: int) -> None:
+    datagram = harness.probed(1, bytes(MAX_PLAIN))
+    harness.refused(datagram[:size])
+    assert harness.matched == [1]
 
 
-@pytest.mark.parametrize("size", [0, 1, len(CALL) + NONCE_BYTES, QUOTED_BYTES - 1])
-def test_less_than_the_nonce_and_some_sealed_bytes_is_not(table: Table, size: int) -> None:
-    datagram = table.probed(1)
-    table.refused(datagram[:size])
-    assert (table.told, table.drops) == ([], {"refusal unknown": 1})
+@pytest.mark.parametrize("size", [0, 1, len(CALL) + NONCE_BYTES, MIN_QUOTED_BYTES - 1])
+def test_quote_shorter_than_the_minimum_is_dropped(harness: Harness, size: int) -> None:
+    datagram = harness.probed(1)
+    harness.refused(datagram[:size])
+    assert (harness.matched, harness.drops) == ([], {"refusal unknown": 1})
 
 
-def test_every_byte_that_is_quoted_has_to_be_ours(table: Table) -> None:
-    datagram = table.probed(1)
+def test_every_quoted_byte_must_match(harness: Harness) -> None:
+    datagram = harness.probed(1)
     for at in range(len(datagram)):
-        bent = bytearray(datagram)
-        bent[at] ^= 1
-        table.refused(bytes(bent))
-    table.refused(datagram + b"\0")
-    assert (table.told, table.drops) == ([], {"refusal unknown": len(datagram) + 1})
-    table.refused(datagram)
-    assert table.told == [1]
+        corrupted = bytearray(datagram)
+        corrupted[at] ^= 1
+        harness.refused(bytes(corrupted))
+    harness.refused(datagram + b"\0")
+    assert (harness.matched, harness.drops) == ([], {"refusal unknown": len(datagram) + 1})
+    harness.refused(datagram)
+    assert harness.matched == [1]
 
 
-def test_a_nonce_that_was_guessed_is_worth_nothing(table: Table) -> None:
-    datagram = table.probed(1)
+def test_quote_with_only_a_correct_nonce_is_dropped(harness: Harness) -> None:
+    datagram = harness.probed(1)
     guess = datagram[: len(CALL) + NONCE_BYTES] + Random(2).randbytes(len(datagram))
-    table.refused(guess)
-    table.refused(guess[: len(datagram)])
-    assert (table.told, table.drops) == ([], {"refusal unknown": 2})
+    harness.refused(guess)
+    harness.refused(guess[: len(datagram)])
+    assert (harness.matched, harness.drops) == ([], {"refusal unknown": 2})
 
 
-def test_a_probe_is_refused_once(table: Table) -> None:
-    datagram = table.probed(1)
+def test_probe_matches_only_once(harness: Harness) -> None:
+    datagram = harness.probed(1)
     for _ in range(3):
-        table.refused(datagram)
-    assert (table.told, table.drops) == ([1], {"refusal unknown": 2})
+        harness.refused(datagram)
+    assert (harness.matched, harness.drops) == ([1], {"refusal unknown": 2})
 
 
-def test_a_probe_that_went_in_pieces_is_not_refused_by_an_empty_quotation(table: Table) -> None:
-    table.refusals.probed(b"", 1)
-    table.refused(b"")
-    assert (table.told, table.drops) == ([], {"refusal unknown": 1})
+def test_empty_quote_does_not_match_a_chunked_probe(harness: Harness) -> None:
+    harness.refusals.probed(b"", 1)
+    harness.refused(b"")
+    assert (harness.matched, harness.drops) == ([], {"refusal unknown": 1})
 
 
-def test_what_was_no_probe_tells_nothing(table: Table) -> None:
-    table.probed(1)
-    table.refused(CHANNEL.seal(b"an ack, say"))
-    assert (table.told, table.drops) == ([], {"refusal unknown": 1})
+def test_error_for_a_datagram_without_a_probe_is_dropped(harness: Harness) -> None:
+    harness.probed(1)
+    harness.refused(CHANNEL.seal(b"not a probe"))
+    assert (harness.matched, harness.drops) == ([], {"refusal unknown": 1})
 
 
-def test_the_table_is_bounded_and_forgets_the_oldest(
-    table: Table, monkeypatch: pytest.MonkeyPatch
+def test_recorded_probes_are_bounded_and_the_oldest_is_evicted(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "MAX_PROBES", 3)
-    datagrams = [table.probed(sequence) for sequence in range(5)]
-    assert len(table.refusals._sent) == 3
+    datagrams = [harness.probed(sequence) for sequence in range(5)]
+    assert len(harness.refusals._sent) == 3
     for datagram in datagrams:
-        table.refused(datagram)
-    assert table.told == [2, 3, 4]
-    assert table.drops == {"refusal unknown": 2}
+        harness.refused(datagram)
+    assert harness.matched == [2, 3, 4]
+    assert harness.drops == {"refusal unknown": 2}
 
 
-# In a member.
+# Complete peers.
 
 
-def probed() -> tuple[Conversation, Puppet, Puppet, bytes, Probe]:
-    """A member n0 with two friends, one of which it has just probed, and the datagram of that."""
-    talk = Conversation()
-    n0 = talk.peer("n0")
-    friends = [talk.friend(n0, name) for name in ("a", "b")]
+def start_probe() -> tuple[Conversation, Puppet, Puppet, bytes, Probe]:
+    """Run peer n0 with two friends until it sends a probe.
+
+    Return the network, the probed friend, the remaining friend, the datagram and the probe.
+    """
+    net = Conversation()
+    n0 = net.peer("n0")
+    friends = [net.friend(n0, name) for name in ("a", "b")]
     for friend in friends:
         friend.polite = False
-    talk.listening = True
-    while not (probes := [what for _, what in talk.overheard() if isinstance(what, Probe)]):
-        talk.wire.clear()
-        talk.run(0.01)
+    net.listening = True
+    while not (probes := [message for _, message in net.overheard() if isinstance(message, Probe)]):
+        net.wire.clear()
+        net.run(0.01)
     target = next(friend for friend in friends if friend.name == probes[0].target)
     other = next(friend for friend in friends if friend is not target)
-    sent = next(datagram for datagram in talk.wire if datagram)
+    sent = next(datagram for datagram in net.wire if datagram)
     other.heard(Probe)
-    return talk, target, other, sent, probes[0]
+    return net, target, other, sent, probes[0]
 
 
-def test_a_refused_probe_has_the_others_asked_at_once() -> None:
-    talk, _, other, datagram, probe = probed()
-    n0 = talk.peers["n0"]
-    n0.refused(datagram, talk.now)
-    talk._perform(n0)
-    talk.run(0.01)
+def test_port_unreachable_starts_indirect_probes_immediately() -> None:
+    net, _, other, datagram, probe = start_probe()
+    n0 = net.peers["n0"]
+    n0.refused(datagram, net.now)
+    net._perform(n0)
+    net.run(0.01)
     assert other.heard(ProbeRequest) == [ProbeRequest(probe.sequence, probe.target, WALL)]
-    talk.run(talk.timing.probe_timeout / SECOND)
-    assert other.heard(ProbeRequest) == [], "they were asked a second time"
+    net.run(net.timing.probe_timeout / SECOND)
+    assert other.heard(ProbeRequest) == [], "the indirect probe was requested twice"
     assert n0.statistics().dropped == {}
 
 
-def test_a_refusal_is_no_verdict() -> None:
-    """The target is there after all, as when somebody else's host answers for its address."""
-    talk, target, _, datagram, probe = probed()
-    n0 = talk.peers["n0"]
-    n0.refused(datagram, talk.now)
+def test_port_unreachable_alone_does_not_start_a_suspicion() -> None:
+    """Simulate a different host that wrongly responds for the address of a live target."""
+    net, target, _, datagram, probe = start_probe()
+    n0 = net.peers["n0"]
+    n0.refused(datagram, net.now)
     assert {member.state for member in n0.members()} == {"alive"}
     target.says(n0, Ack(probe.sequence, b"\0" * 8, b"\0" * 8))
-    target.polite = True  # it goes on answering: a silent relay would be probed, and suspected
-    talk.run(1.5 * talk.timing.probe_interval / SECOND)
-    assert talk.told("MemberSuspected", target.name) == []
+    # Keep responding, because an unresponsive relay would be probed and suspected.
+    target.polite = True
+    net.run(1.5 * net.timing.probe_interval / SECOND)
+    assert net.told("MemberSuspected", target.name) == []
 
 
-def test_a_refusal_of_something_else_is_counted_and_changes_nothing() -> None:
-    talk, _, other, datagram, _ = probed()
-    n0 = talk.peers["n0"]
-    for quoted in (b"", datagram[: QUOTED_BYTES - 1], datagram[:-1] + b"x", other.sealed(b"x")):
-        n0.refused(quoted, talk.now)
+def test_unmatched_error_is_counted_and_has_no_effect() -> None:
+    net, _, other, datagram, _ = start_probe()
+    n0 = net.peers["n0"]
+    for quoted in (b"", datagram[: MIN_QUOTED_BYTES - 1], datagram[:-1] + b"x", other.sealed(b"x")):
+        n0.refused(quoted, net.now)
     assert n0.effects() == []
-    talk.run(0.01)
+    net.run(0.01)
     assert other.heard(ProbeRequest) == []
     assert n0.statistics().dropped == {"refusal unknown": 4}
 
 
-def test_who_has_left_hears_no_refusals() -> None:
-    talk, _, _, datagram, _ = probed()
-    n0 = talk.peers["n0"]
-    talk.leave(n0)
-    talk.run(30)
+def test_errors_are_ignored_after_leaving() -> None:
+    net, _, _, datagram, _ = start_probe()
+    n0 = net.peers["n0"]
+    net.leave(n0)
+    net.run(30)
     assert n0.phase == "left"
-    n0.refused(datagram, talk.now)
+    n0.refused(datagram, net.now)
     assert n0.effects() == []
     assert "refusal unknown" not in n0.statistics().dropped
 
 
-def test_a_late_refusal_asks_nobody() -> None:
-    """The others were asked at the time-out, and a round later the probe is another."""
-    talk, _, other, datagram, _ = probed()
-    n0 = talk.peers["n0"]
-    talk.run(1.01 * talk.timing.probe_timeout / SECOND)
+def test_late_error_does_not_repeat_the_indirect_probes() -> None:
+    """Deliver the error after the timeout has already triggered the indirect probes."""
+    net, _, other, datagram, _ = start_probe()
+    n0 = net.peers["n0"]
+    net.run(1.01 * net.timing.probe_timeout / SECOND)
     assert len(other.heard(ProbeRequest)) == 1
-    n0.refused(datagram, talk.now)
+    n0.refused(datagram, net.now)
     assert n0.effects() == []

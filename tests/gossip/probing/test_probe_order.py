@@ -1,4 +1,4 @@
-"""The probe order: each member once per round where tables agree, and all in the end otherwise."""
+"""Tests for the coordinated ring order and for SWIM's randomized round-robin order."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 from coterie.gossip import Timing
 from coterie.gossip.member import State
 from coterie.gossip.members.membership import Membership
-from coterie.gossip.probing.probe_order import ROUNDS, ProbeOrder, _position
+from coterie.gossip.probing.probe_order import ROUND_MODULUS, ProbeOrder, _position
 from coterie.gossip.timers import Timers
 from tests.gossip.components import table_of
 from tests.gossip.conversation import claim, identity
 
 
-def view(me: str, names: list[str]) -> Membership:
-    """What `me` knows: all these."""
+def make_table(me: str, names: list[str]) -> Membership:
+    """Return a member table for `me` that contains all of `names`."""
     timing = Timing.lan()
     table = table_of(claim(me), identity(me), timing, Timers())
     for name in names:
@@ -31,11 +31,11 @@ def view(me: str, names: list[str]) -> Membership:
 def probe_order(
     me: str, names: list[str], *, coordinated: bool = True, seed: int = 1
 ) -> ProbeOrder:
-    return ProbeOrder(view(me, names), Random(seed), coordinated=coordinated)
+    return ProbeOrder(make_table(me, names), Random(seed), coordinated=coordinated)
 
 
-def asked(one: ProbeOrder) -> str:
-    target = one.next()
+def next_target(order: ProbeOrder) -> str:
+    target = order.next()
     assert target is not None
     return target.name
 
@@ -44,156 +44,161 @@ def names(count: int) -> list[str]:
     return [f"m{number}" for number in range(count)]
 
 
-# In a common order.
+# Coordinated order.
 
 
 @pytest.mark.parametrize("count", [2, 3, 4, 7, 30])
-def test_where_views_agree_each_is_asked_by_exactly_one_other_per_round(count: int) -> None:
+def test_each_member_is_probed_exactly_once_per_round_if_tables_agree(count: int) -> None:
     cluster = names(count)
     members = [probe_order(name, cluster) for name in cluster]
     for _ in range(2 * count):
-        assert Counter(map(asked, members)) == dict.fromkeys(cluster, 1)
+        assert Counter(map(next_target, members)) == dict.fromkeys(cluster, 1)
 
 
-def test_everybody_asks_everybody_else_once_per_pass() -> None:
+def test_each_member_probes_every_peer_once_per_pass() -> None:
     cluster = names(9)
     for name in cluster:
-        one = probe_order(name, cluster)
+        order = probe_order(name, cluster)
         others = sorted(each for each in cluster if each != name)
         for _ in range(3):
-            assert sorted(asked(one) for _ in others) == others
+            assert sorted(next_target(order) for _ in others) == others
 
 
-def test_nobody_asks_itself_and_who_is_alone_asks_nobody() -> None:
+def test_member_without_peers_has_no_target() -> None:
     for coordinated in (True, False):
         alone = probe_order("me", [], coordinated=coordinated)
         assert alone.next() is None
         assert alone.round == 0
 
 
-def test_who_is_behind_goes_on_from_the_greatest_round_that_it_hears() -> None:
+def test_lagging_member_continues_from_the_latest_received_round() -> None:
     cluster = names(5)
     ahead, behind = probe_order("m0", cluster), probe_order("m1", cluster)
     for _ in range(3):
-        asked(ahead)
+        next_target(ahead)
     behind.catch_up(ahead.round)
     assert behind.round == 3
-    assert {asked(ahead), asked(behind)} <= {*cluster}
-    assert ahead.round - behind.round == 1  # it is in the round that it heard of, not beyond it
+    assert {next_target(ahead), next_target(behind)} <= {*cluster}
+    # The lagging member adopts the received round without incrementing it.
+    assert ahead.round - behind.round == 1
     behind.catch_up(ahead.round)
-    asked(behind)
+    next_target(behind)
     assert ahead.round == behind.round
 
 
-def test_an_older_round_or_the_same_changes_nothing() -> None:
-    one = probe_order("m0", names(5))
+def test_older_or_equal_round_is_ignored() -> None:
+    order = probe_order("m0", names(5))
     for _ in range(4):
-        asked(one)
-    for old in (4, 3, 0, ROUNDS - 1):
-        one.catch_up(old)
-        assert one.round == 4
+        next_target(order)
+    for old in (4, 3, 0, ROUND_MODULUS - 1):
+        order.catch_up(old)
+        assert order.round == 4
 
 
 def test_rounds_wrap_around() -> None:
-    """RFC 1982: behind the greatest number comes 0, and is later."""
-    one = probe_order("m0", names(5))
-    for step in (ROUNDS // 2 - 1, ROUNDS - 2, ROUNDS - 1):
-        one.catch_up(step)
-        asked(one)
-    assert one.round == ROUNDS - 1
-    asked(one)
-    assert one.round == 0
-    one.catch_up(1)
-    assert one.round == 1
+    """RFC 1982: 0 follows the highest number and compares as later."""
+    order = probe_order("m0", names(5))
+    for step in (ROUND_MODULUS // 2 - 1, ROUND_MODULUS - 2, ROUND_MODULUS - 1):
+        order.catch_up(step)
+        next_target(order)
+    assert order.round == ROUND_MODULUS - 1
+    next_target(order)
+    assert order.round == 0
+    order.catch_up(1)
+    assert order.round == 1
 
 
-@given(st.lists(st.integers(0, ROUNDS - 1), max_size=12), st.integers(2, 8))
-def test_whatever_numbers_are_heard_there_is_always_a_next_one(
-    heard: list[int], count: int
-) -> None:
-    """A hostile number can move the cluster to another round, and no further."""
+@given(st.lists(st.integers(0, ROUND_MODULUS - 1), max_size=12), st.integers(2, 8))
+def test_every_received_round_number_has_a_successor(received: list[int], count: int) -> None:
+    """Check that a malicious number can change the round but cannot stop the rotation."""
     cluster = names(count)
     members = [probe_order(name, cluster) for name in cluster]
-    for number in heard:
-        for one in members:
-            one.catch_up(number)
-            asked(one)
-            assert 0 <= one.round < ROUNDS
-    if len({one.round for one in members}) == 1:
-        assert Counter(map(asked, members)) == dict.fromkeys(cluster, 1)
+    for number in received:
+        for order in members:
+            order.catch_up(number)
+            next_target(order)
+            assert 0 <= order.round < ROUND_MODULUS
+    if len({order.round for order in members}) == 1:
+        assert Counter(map(next_target, members)) == dict.fromkeys(cluster, 1)
 
 
-def test_a_number_said_to_one_does_not_stop_the_others_from_being_asked() -> None:
+def test_round_number_jump_does_not_starve_any_member() -> None:
     cluster = names(6)
-    one = probe_order("m0", cluster)
-    told = list[str]()
+    order = probe_order("m0", cluster)
+    targets = list[str]()
     for number in range(5 * 5):
-        one.catch_up((one.round + ROUNDS // 2 - 1) % ROUNDS if number == 3 else one.round)
-        told.append(asked(one))
-    assert {*told[5:10]} == {*cluster[1:]}  # one whole pass after the jump
+        order.catch_up(
+            (order.round + ROUND_MODULUS // 2 - 1) % ROUND_MODULUS if number == 3 else order.round
+        )
+        targets.append(next_target(order))
+    # The first full pass after the jump covers every peer.
+    assert {*targets[5:10]} == {*cluster[1:]}
 
 
-def test_who_comes_or_goes_is_in_or_out_of_the_order_at_once() -> None:
-    table = view("m0", names(4))
-    one = ProbeOrder(table, Random(1), coordinated=True)
-    asked(one)
+def test_joins_and_leaves_update_the_ring_immediately() -> None:
+    table = make_table("m0", names(4))
+    order = ProbeOrder(table, Random(1), coordinated=True)
+    next_target(order)
     table.apply(claim("late"), 0)
     table.apply(claim("m2", state=State.LEFT), 0)
-    assert sorted(asked(one) for _ in range(3)) == ["late", "m1", "m3"]
+    assert sorted(next_target(order) for _ in range(3)) == ["late", "m1", "m3"]
 
 
-def test_the_order_is_of_hashes_and_so_the_same_for_all() -> None:
+def test_ring_is_sorted_by_name_hash() -> None:
     assert sorted(names(6), key=_position) != names(6)
-    assert _position("m1")[1] == "m1"  # equal hashes would be told apart
+    # The name breaks ties between equal hashes.
+    assert _position("m1")[1] == "m1"
 
 
-# Alone.
+# Uncoordinated order.
 
 
-def test_alone_each_is_asked_once_per_pass_in_an_order_that_changes() -> None:
+def test_uncoordinated_order_is_reshuffled_after_each_pass() -> None:
     """SWIM, section 4.3: round-robin over a list that is shuffled after each pass."""
-    one = probe_order("m0", names(9), coordinated=False)
-    passes = [[asked(one) for _ in range(8)] for _ in range(5)]
+    order = probe_order("m0", names(9), coordinated=False)
+    passes = [[next_target(order) for _ in range(8)] for _ in range(5)]
     assert all(sorted(each) == names(9)[1:] for each in passes)
     assert len({tuple(each) for each in passes}) == 5
 
 
-def test_alone_everybody_has_an_order_of_its_own() -> None:
+def test_uncoordinated_order_differs_between_members() -> None:
     orders = [
-        [asked(one) for _ in range(8)]
-        for one in (probe_order("m0", names(9), coordinated=False, seed=seed) for seed in range(4))
+        [next_target(order) for _ in range(8)]
+        for order in (
+            probe_order("m0", names(9), coordinated=False, seed=seed) for seed in range(4)
+        )
     ]
     assert len({tuple(each) for each in orders}) == 4
 
 
-def test_a_newcomer_gets_a_random_place_among_those_who_wait() -> None:
-    """SWIM, section 4.3: not at the end, nor always in front."""
-    places = set[int]()
+def test_uncoordinated_order_inserts_a_new_member_at_a_random_position() -> None:
+    """SWIM, section 4.3: a new member is not always inserted at the front or the back."""
+    positions = set[int]()
     for seed in range(60):
-        table = view("m0", names(9))
-        one = ProbeOrder(table, Random(seed), coordinated=False)
-        asked(one)
+        table = make_table("m0", names(9))
+        order = ProbeOrder(table, Random(seed), coordinated=False)
+        next_target(order)
         table.apply(claim("late"), 0)
-        rest = [asked(one) for _ in range(8)]
+        rest = [next_target(order) for _ in range(8)]
         assert sorted(rest).count("late") == 1
-        places.add(rest.index("late"))
-    assert len(places) >= 6
+        positions.add(rest.index("late"))
+    assert len(positions) >= 6
 
 
 @given(st.integers(0, 2**32), st.integers(2, 12))
-def test_alone_between_two_questions_to_one_lie_at_most_two_passes(seed: int, count: int) -> None:
-    """SWIM, section 4.3: at most 2n - 1 intervals, for n others."""
-    one = probe_order("m0", names(count + 1), coordinated=False, seed=seed)
+def test_uncoordinated_order_probes_each_member_within_two_passes(seed: int, count: int) -> None:
+    """SWIM, section 4.3: with n peers, the gap between probes is at most 2n - 1 intervals."""
+    order = probe_order("m0", names(count + 1), coordinated=False, seed=seed)
     last = dict.fromkeys(names(count + 1)[1:], 0)
     for number in range(1, 6 * count):
-        name = asked(one)
+        name = next_target(order)
         assert number - last[name] <= 2 * count - 1
         last[name] = number
 
 
-def test_alone_the_gone_are_not_asked() -> None:
-    table = view("m0", names(5))
-    one = ProbeOrder(table, Random(1), coordinated=False)
-    asked(one)
+def test_uncoordinated_order_skips_departed_members() -> None:
+    table = make_table("m0", names(5))
+    order = ProbeOrder(table, Random(1), coordinated=False)
+    next_target(order)
     table.apply(claim("m2", state=State.LEFT), 0)
-    assert "m2" not in [asked(one) for _ in range(12)]
+    assert "m2" not in [next_target(order) for _ in range(12)]

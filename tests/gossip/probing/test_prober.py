@@ -1,4 +1,4 @@
-"""The failure detector: one probe per interval, to each member in turn, and probes for others."""
+"""Tests for direct probes, indirect probes and challenges over conflicting names."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.gossip.conversation import SECOND, WALL, claim, where
 from tests.gossip.script import NAMES, ORIGIN, TIMING, Script
 
 
-def ended(script: Script) -> dict[str, int]:
-    """How many probes ended in which way."""
+def outcomes(script: Script) -> dict[str, int]:
+    """Return the nonzero probe counts, by outcome."""
     return {outcome: count for outcome, count in script.prober.outcomes.items() if count}
 
 
-def test_one_probe_per_interval_and_everybody_once_per_round() -> None:
+def test_prober_probes_each_member_once_per_pass() -> None:
     names = [f"m{i}" for i in range(7)]
     script = Script(*names)
     for count in range(1, 22):
@@ -30,7 +30,7 @@ def test_one_probe_per_interval_and_everybody_once_per_round() -> None:
     assert script.requests == []
 
 
-def test_nobody_to_probe_is_no_reason_to_stop() -> None:
+def test_prober_keeps_running_without_peers() -> None:
     script = Script()
     script.wait(10 * SECOND)
     assert script.probes == []
@@ -40,14 +40,14 @@ def test_nobody_to_probe_is_no_reason_to_stop() -> None:
     assert {name for _, name in script.probes} == {"late"}
 
 
-def test_the_dead_are_not_probed() -> None:
+def test_departed_members_are_not_probed() -> None:
     script = Script("a", "b")
     script.membership.apply(claim("a", state=State.LEFT), 0)
     script.wait(5 * SECOND)
     assert {name for _, name in script.probes} == {"b"}
 
 
-def test_a_direct_answer_is_measured_and_asks_nobody() -> None:
+def test_direct_ack_yields_an_rtt_sample_and_no_indirect_probes() -> None:
     script = Script("a", "b", "c")
     sequence = script.to_first_probe()
     target = script.probes[0][1]
@@ -56,30 +56,31 @@ def test_a_direct_answer_is_measured_and_asks_nobody() -> None:
     script.wait(script.now + TIMING.probe_timeout)
     assert script.requests == []
     assert script.membership.rtt.seconds(target) == pytest.approx(0.2, abs=0.011)
-    assert ended(script) == {"answered": 1}
+    assert outcomes(script) == {"answered": 1}
 
 
-def test_without_an_answer_others_are_asked_and_then_the_target_is_suspected() -> None:
+def test_missing_ack_triggers_indirect_probes_and_then_a_suspicion() -> None:
     script = Script("a", "b", "c", "d", "e")
     sequence = script.to_first_probe()
     target = script.probes[0][1]
     sent = script.now
     script.wait(sent + TIMING.probe_timeout)
-    asked = {address for address, _ in script.requests}
+    relays = {address for address, _ in script.requests}
     assert [message for _, message in script.requests] == [ProbeRequest(sequence, target, WALL)] * 3
-    assert len(asked) == 3
-    assert where(target) not in asked
+    assert len(relays) == 3
+    assert where(target) not in relays
     assert script.states() == {State.ALIVE}
-    assert script.probes[1][1] == target  # and we try once more ourselves
+    # The direct probe is retried along with the indirect probes.
+    assert script.probes[1][1] == target
     script.wait(sent + TIMING.probe_interval)
     suspect = script.membership.get(target)
     assert suspect is not None
     assert (suspect.state, suspect.accuser) == (State.SUSPECT, "me")
-    assert ended(script) == {"unanswered": 1}
+    assert outcomes(script) == {"unanswered": 1}
     assert script.membership.suspicions.begun == 1
 
 
-def test_an_answer_through_a_witness_saves_the_target_and_is_not_measured() -> None:
+def test_indirect_ack_prevents_a_suspicion_and_yields_no_rtt_sample() -> None:
     script = Script("a", "b")
     sequence = script.to_first_probe()
     script.wait(script.now + TIMING.probe_timeout)
@@ -88,11 +89,11 @@ def test_an_answer_through_a_witness_saves_the_target_and_is_not_measured() -> N
     script.wait(script.now + TIMING.probe_interval // 2 - SECOND // 10)
     assert script.states() == {State.ALIVE}
     assert len(script.membership.rtt) == 0
-    assert ended(script) == {"indirect": 1}
+    assert outcomes(script) == {"indirect": 1}
 
 
 @pytest.mark.parametrize("wrong", [0, -1, 1])
-def test_an_answer_to_another_question_is_no_answer(wrong: int) -> None:
+def test_ack_with_the_wrong_sequence_number_is_ignored(wrong: int) -> None:
     script = Script("a")
     sequence = script.to_first_probe()
     assert script.answer(sequence + wrong if wrong else 0, "a") is None
@@ -100,18 +101,19 @@ def test_an_answer_to_another_question_is_no_answer(wrong: int) -> None:
     assert script.states() == {State.SUSPECT}
 
 
-def test_who_slept_through_the_answer_accuses_nobody() -> None:
-    """Lifeguard: the silence may be our own."""
+def test_paused_prober_does_not_accuse_the_target() -> None:
+    """Lifeguard's premise is that a missing ack may be the fault of the local member."""
     script = Script("a", "b")
     script.to_first_probe()
     script.oversleep(script.now + 30 * SECOND)
     assert script.states() == {State.ALIVE}
     assert script.membership.health.score >= 1
-    assert script.probes[-1][1] != script.probes[0][1]  # on with the next one
-    assert ended(script) == {"void": 1}
+    # The prober moves on to the next member.
+    assert script.probes[-1][1] != script.probes[0][1]
+    assert outcomes(script) == {"void": 1}
 
 
-def test_a_relayed_probe_brings_the_answer_to_who_asked_once() -> None:
+def test_relay_forwards_the_ack_to_the_requester_once() -> None:
     script = Script("a")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     ((sequence, target),) = script.probes
@@ -121,13 +123,13 @@ def test_a_relayed_probe_brings_the_answer_to_who_asked_once() -> None:
     assert script.answer(sequence, "a") is None
 
 
-def test_a_stranger_is_not_probed_for_anybody() -> None:
+def test_relay_does_not_probe_an_unknown_member() -> None:
     script = Script("a")
     script.prober.relay(ProbeRequest(77, "stranger", WALL), ORIGIN, 0)
     assert script.probes == []
 
 
-def test_relayed_probes_are_bounded_and_the_oldest_are_forgotten(
+def test_relayed_probes_are_bounded_and_the_oldest_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "MAX_RELAYED", 3)
@@ -138,26 +140,29 @@ def test_relayed_probes_are_bounded_and_the_oldest_are_forgotten(
     assert answers == [None, None, (ORIGIN, 3), (ORIGIN, 4), (ORIGIN, 5)]
 
 
-# A name that two claim.
+# Name conflicts.
 
 
-def test_a_contested_name_goes_to_who_answers_for_it_at_its_address() -> None:
+def test_contested_name_goes_to_the_successor_that_answers_the_challenge() -> None:
     script = Script("a", "b")
-    heir = claim("a", epoch=WALL + 5, holder="heir", address=where("a"))
-    script.membership.apply(heir, 0)
+    successor = claim("a", epoch=WALL + 5, holder="heir", address=where("a"))
+    script.membership.apply(successor, 0)
     ((sequence, target),) = script.probes
     assert target == "a"
-    script.membership.apply(heir, 0)
-    assert len(script.probes) == 1  # one question at a time
-    script.answer(sequence, "a", heir.epoch)
-    assert script.membership.get("a") == heir
+    script.membership.apply(successor, 0)
+    # Only a single challenge is sent at a time.
+    assert len(script.probes) == 1
+    script.answer(sequence, "a", successor.epoch)
+    assert script.membership.get("a") == successor
 
 
 @pytest.mark.parametrize(
     ("sender", "epoch", "wrong"),
     [("a", WALL, 0), ("a", WALL + 5, 1), ("b", WALL + 5, 0), ("a", WALL + 6, 0)],
 )
-def test_a_contested_name_stays_where_it_is_otherwise(sender: str, epoch: int, wrong: int) -> None:
+def test_contested_name_is_unchanged_after_a_mismatched_ack(
+    sender: str, epoch: int, wrong: int
+) -> None:
     script = Script("a", "b")
     script.membership.apply(claim("a", epoch=WALL + 5, holder="heir", address=where("a")), 0)
     ((sequence, _),) = script.probes
@@ -165,7 +170,7 @@ def test_a_contested_name_stays_where_it_is_otherwise(sender: str, epoch: int, w
     assert script.membership.get("a") == claim("a", address=where("a"))
 
 
-def test_disputes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_challenges_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_CHALLENGES", 2)
     script = Script(*NAMES)
     for name in NAMES:

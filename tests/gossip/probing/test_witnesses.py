@@ -1,4 +1,4 @@
-"""Witnesses before an accusation: which testimony counts, refusals, and requests to probe."""
+"""Tests for witnesses, signed nacks, port unreachable errors and probes of suspects."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from coterie.gossip.wire.messages import Nack, ProbeRequest
 from tests.gossip.conversation import SECOND, WALL, accused, claim, identity, where
 from tests.gossip.script import NAMES, ORIGIN, TIMING, Script
 
-# Witnesses and their testimony.
+# Acks and nacks.
 
 
-def test_only_the_target_or_who_was_asked_can_answer() -> None:
+def test_ack_counts_only_from_the_target_or_a_relay() -> None:
     script = Script(*NAMES)
-    target, asked = script.to_indirect()
-    others = {*NAMES} - {target, *asked}
-    for stranger in sorted(others):
-        script.answer(script.probes[0][0], stranger)
+    target, relays = script.to_indirect()
+    others = {*NAMES} - {target, *relays}
+    for bystander in sorted(others):
+        script.answer(script.probes[0][0], bystander)
     script.wait(script.now + TIMING.probe_interval)
     assert script.suspicion(target).accusers.keys() == {"me"}
 
 
-def test_the_answer_of_another_boot_does_not_count() -> None:
-    """Whoever has the name now does not prove that the one of this boot is there."""
+def test_ack_from_a_different_epoch_is_ignored() -> None:
+    """Check that an ack from a restarted process does not vouch for the probed process."""
     script = Script("a")
     script.answer(script.to_first_probe(), "a", WALL + 1)
     script.wait(script.now + TIMING.probe_interval)
@@ -36,7 +36,7 @@ def test_the_answer_of_another_boot_does_not_count() -> None:
     assert len(script.membership.rtt) == 0
 
 
-def test_the_answer_of_another_boot_is_not_passed_on() -> None:
+def test_relay_does_not_forward_an_ack_from_a_different_epoch() -> None:
     script = Script("a")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     ((sequence, _),) = script.probes
@@ -45,48 +45,49 @@ def test_the_answer_of_another_boot_is_not_passed_on() -> None:
     assert script.answer(sequence, "a") == (ORIGIN, 77)
 
 
-def test_when_all_witnesses_were_silent_the_verdict_falls_early() -> None:
-    """Ours: nobody is left who could bring an answer."""
+def test_probe_concludes_early_when_every_relay_has_sent_a_nack() -> None:
+    """Unlike Lifeguard, the prober stops waiting once no relay can still forward an ack."""
     script = Script(*NAMES)
-    target, asked = script.to_indirect()
-    for witness in asked[:-1]:
+    target, relays = script.to_indirect()
+    for witness in relays[:-1]:
         script.nack(witness, target)
     assert script.states() == {State.ALIVE}
-    script.nack(asked[-1], target)
-    assert script.suspicion(target).accusers.keys() == {"me", *asked}
-    assert script.membership.health.score == 0  # all have helped
+    script.nack(relays[-1], target)
+    assert script.suspicion(target).accusers.keys() == {"me", *relays}
+    # No nack was missed.
+    assert script.membership.health.score == 0
 
 
-def test_testimony_counts_only_with_the_signature_of_who_gives_it() -> None:
+def test_nack_counts_only_with_the_signature_of_its_sender() -> None:
     script = Script(*NAMES)
-    target, asked = script.to_indirect()
-    script.nack(asked[0], target)
-    lie = accused(claim(target, address=where(target)), asked[0]).proof
-    for liar in asked[1:]:
-        script.prober.on_nack(Nack(script.probes[0][0], 0, lie), liar, script.now)
-    assert script.suspicion(target).accusers.keys() == {"me", asked[0]}
+    target, relays = script.to_indirect()
+    script.nack(relays[0], target)
+    stolen_proof = accused(claim(target, address=where(target)), relays[0]).proof
+    for liar in relays[1:]:
+        script.prober.on_nack(Nack(script.probes[0][0], 0, stolen_proof), liar, script.now)
+    assert script.suspicion(target).accusers.keys() == {"me", relays[0]}
     assert script.membership.unattributed == 2
 
 
-def test_a_nack_from_who_was_not_asked_or_of_the_suspect_itself_is_nothing() -> None:
+def test_unsolicited_nack_is_ignored() -> None:
     script = Script(*NAMES)
-    target, asked = script.to_indirect()
-    for other in sorted({*NAMES} - {*asked}):
+    target, relays = script.to_indirect()
+    for other in sorted({*NAMES} - {*relays}):
         script.nack(other, target)
         script.nack(other, target, number=12345)
     assert script.states() == {State.ALIVE}
 
 
-def test_who_gets_neither_answers_nor_nacks_finds_itself_slow() -> None:
+def test_each_missed_nack_raises_the_local_health_score() -> None:
     """Lifeguard, IV.A: each missed nack raises the multiplier."""
     script = Script(*NAMES)
-    target, asked = script.to_indirect()
-    script.nack(asked[0], target)
+    target, relays = script.to_indirect()
+    script.nack(relays[0], target)
     script.wait(script.now + TIMING.probe_interval)
-    assert script.membership.health.score == len(asked) - 1 == 2
+    assert script.membership.health.score == len(relays) - 1 == 2
 
 
-def test_who_finds_itself_slow_asks_more_seldom_and_waits_longer() -> None:
+def test_local_health_multiplier_extends_the_probe_timeout() -> None:
     script = Script(*NAMES)
     script.membership.health.worse(3)
     sequence = script.to_first_probe()
@@ -99,7 +100,7 @@ def test_who_finds_itself_slow_asks_more_seldom_and_waits_longer() -> None:
     assert script.membership.health.score == 2
 
 
-def test_a_late_verdict_is_void() -> None:
+def test_probe_is_void_if_its_deadline_timer_fires_late() -> None:
     script = Script(*NAMES)
     target, _ = script.to_indirect()
     script.oversleep(script.now + 5 * SECOND)
@@ -107,7 +108,7 @@ def test_a_late_verdict_is_void() -> None:
     assert script.membership.health.score >= 1
 
 
-def test_a_verdict_about_another_boot_is_void() -> None:
+def test_probe_of_a_previous_epoch_causes_no_suspicion() -> None:
     script = Script(*NAMES)
     target, _ = script.to_indirect()
     script.membership.apply(claim(target, epoch=WALL + 1, address=where(target)), script.now)
@@ -115,10 +116,10 @@ def test_a_verdict_about_another_boot_is_void() -> None:
     assert script.membership.suspicions.get(target) is None
 
 
-# Refusals.
+# Port unreachable errors.
 
 
-def test_a_refusal_asks_others_at_once_and_is_no_verdict() -> None:
+def test_port_unreachable_starts_indirect_probes_once_without_a_suspicion() -> None:
     script = Script(*NAMES)
     sequence = script.to_first_probe()
     target = script.probes[0][1]
@@ -129,7 +130,7 @@ def test_a_refusal_asks_others_at_once_and_is_no_verdict() -> None:
     assert len(script.requests) == 3
 
 
-def test_several_refused_witnesses_end_the_wait() -> None:
+def test_port_unreachable_at_several_witnesses_fails_the_target_immediately() -> None:
     script = Script(*NAMES)
     script.refuse(script.to_first_probe())
     target = script.probes[0][1]
@@ -142,28 +143,28 @@ def test_several_refused_witnesses_end_the_wait() -> None:
     assert known.state is State.FAILED
 
 
-def test_refusals_that_are_turned_off_are_nothing() -> None:
+def test_port_unreachable_is_ignored_when_disabled() -> None:
     script = Script(*NAMES, timing=replace(TIMING, refusals=0))
     script.refuse(script.to_first_probe())
     assert script.requests == []
 
 
-def test_a_relay_that_is_refused_says_so_at_once() -> None:
+def test_relay_sends_a_nack_immediately_on_port_unreachable() -> None:
     script = Script("a", "b")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     script.refuse(script.probes[0][0])
     ((to, nack),) = script.requests
     assert isinstance(nack, Nack)
     assert (to, nack.sequence, nack.refused) == (ORIGIN, 77, 1)
-    said = accused(claim("a", address=where("a")), "me", refused=True)
-    assert is_proven(said._replace(proof=nack.proof), identity("me").key)
+    accusation = accused(claim("a", address=where("a")), "me", refused=True)
+    assert is_proven(accusation._replace(proof=nack.proof), identity("me").key)
 
 
-# For others.
+# Acting as a relay.
 
 
-def test_a_relay_says_after_80_percent_of_its_time_that_there_was_no_answer() -> None:
-    """Lifeguard, IV.A: nacks after 80 % of the time-out."""
+def test_relay_sends_a_nack_after_80_percent_of_the_timeout() -> None:
+    """Lifeguard specifies this fraction in section IV.A."""
     script = Script("a", "b")
     script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
@@ -173,12 +174,12 @@ def test_a_relay_says_after_80_percent_of_its_time_that_there_was_no_answer() ->
     ((to, nack),) = script.requests
     assert isinstance(nack, Nack)
     assert (to, nack.sequence, nack.refused) == (ORIGIN, 77, 0)
-    said = accused(claim("a", address=where("a")), "me")._replace(proof=nack.proof)
-    assert is_proven(said, identity("me").key)
+    accusation = accused(claim("a", address=where("a")), "me")._replace(proof=nack.proof)
+    assert is_proven(accusation, identity("me").key)
     assert script.answer(script.probes[0][0], "a") is None
 
 
-def test_a_relay_that_slept_says_nothing() -> None:
+def test_paused_relay_sends_no_nack() -> None:
     script = Script("a", "b")
     script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
@@ -187,7 +188,7 @@ def test_a_relay_that_slept_says_nothing() -> None:
     assert script.prober._relayed == {}
 
 
-def test_a_relay_that_brings_an_answer_sends_no_nack() -> None:
+def test_relay_sends_no_nack_after_an_ack() -> None:
     script = Script("a", "b")
     script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
@@ -196,7 +197,7 @@ def test_a_relay_that_brings_an_answer_sends_no_nack() -> None:
     assert script.requests == []
 
 
-def test_a_relay_tells_of_a_goodbye_instead_of_asking() -> None:
+def test_relay_responds_with_the_leave_claim_instead_of_probing() -> None:
     script = Script("a", "b")
     script.membership.apply(claim("a", state=State.LEFT), 0)
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
@@ -204,59 +205,59 @@ def test_a_relay_tells_of_a_goodbye_instead_of_asking() -> None:
     assert script.told == [(ORIGIN, claim("a", state=State.LEFT))]
 
 
-# A suspect.
+# Probes of suspects.
 
 
-def suspecting(script: Script) -> str:
-    """Whom the script accuses, all witnesses having been silent."""
-    target, asked = script.to_indirect()
+def start_suspicion(script: Script) -> str:
+    """Have every relay nack the first probe, and return the name of the resulting suspect."""
+    target, relays = script.to_indirect()
     script.probes = script.probes[:1]
-    for witness in asked:
+    for witness in relays:
         script.nack(witness, target)
     return target
 
 
-def test_a_suspect_is_pressed_until_it_refutes() -> None:
+def test_suspect_is_probed_repeatedly_until_it_refutes() -> None:
     script = Script(*NAMES)
-    target = suspecting(script)
+    target = start_suspicion(script)
     for _ in range(3):
         before = len([1 for _, name in script.probes if name == target])
         script.wait(script.now + 2 * TIMING.gossip_interval)
         assert len([1 for _, name in script.probes if name == target]) > before
-    word = claim(target, incarnation=1, address=where(target))
-    script.membership.apply(word, script.now)
+    refutation = claim(target, incarnation=1, address=where(target))
+    script.membership.apply(refutation, script.now)
     script.wait(script.now + TIMING.probe_interval)
     assert ("suspect", target) not in script.prober._timers
 
 
-def test_further_witnesses_are_asked_who_do_not_accuse_yet_and_are_told_of_whom() -> None:
+def test_accuser_recruits_new_witnesses_and_sends_them_the_accusation() -> None:
     script = Script(*NAMES)
-    target, asked = script.to_indirect()
+    target, relays = script.to_indirect()
     script.wait(script.now + TIMING.probe_interval // 2)
     suspicion = script.suspicion(target)
     assert suspicion.accusers.keys() == {"me"}
-    inquiries = [(to, m) for to, m in script.requests[len(asked) :] if isinstance(m, ProbeRequest)]
-    assert {m.target for _, m in inquiries} == {target}
-    assert len(inquiries) == TIMING.witnesses
+    requests = [(to, m) for to, m in script.requests[len(relays) :] if isinstance(m, ProbeRequest)]
+    assert {m.target for _, m in requests} == {target}
+    assert len(requests) == TIMING.witnesses
     assert {about.state for _, about in script.told} == {State.SUSPECT}
-    to, request = inquiries[0]
+    to, request = requests[0]
     witness = next(name for name in NAMES if where(name) == to)
     script.nack(witness, target, number=request.sequence)
     assert suspicion.accusers.keys() == {"me", witness}
 
 
-def test_when_enough_accuse_nobody_else_is_asked() -> None:
+def test_no_witnesses_are_recruited_once_there_are_enough_confirmations() -> None:
     script = Script(*NAMES)
-    suspecting(script)
-    asked = len(script.requests)
+    start_suspicion(script)
+    request_count = len(script.requests)
     script.wait(script.now + TIMING.gossip_interval)
-    assert len(script.requests) == asked
+    assert len(script.requests) == request_count
 
 
-def test_without_witnesses_a_suspect_is_left_alone_as_swim_has_it() -> None:
+def test_plain_swim_neither_counts_nacks_nor_reprobes_suspects() -> None:
     script = Script(*NAMES, timing=Timing.swim())
-    target, asked = script.to_indirect()
-    for witness in asked:
+    target, relays = script.to_indirect()
+    for witness in relays:
         script.nack(witness, target)
     assert script.states() == {State.ALIVE}
     script.wait(script.now + SECOND)
@@ -264,17 +265,18 @@ def test_without_witnesses_a_suspect_is_left_alone_as_swim_has_it() -> None:
     assert ("suspect", target) not in script.prober._timers
 
 
-def test_questions_about_suspects_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tracked_suspect_probes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_SUSPECT_PROBES", 3)
     script = Script(*NAMES)
-    suspecting(script)
+    start_suspicion(script)
     script.wait(script.now + SECOND)
     assert len(script.prober._suspect_probes) <= 3
 
 
-def test_nobody_gives_testimony_against_itself() -> None:
-    """Whoever asks us to probe ourselves must not get our signature under an accusation of us: with
-    his own it is enough to have us believed failed.
+def test_relay_never_signs_an_accusation_against_itself() -> None:
+    """Ask the relay to probe itself, in an attempt to obtain a signed accusation.
+
+    Together with the requester's own accusation, the signature would get the relay declared failed.
     """
     script = Script("a", "b")
     script.prober._timers.stop("probe")
@@ -282,5 +284,5 @@ def test_nobody_gives_testimony_against_itself() -> None:
     script.wait(10**9)
     for _, message in script.requests:
         assert isinstance(message, Nack)
-        said = accused(claim("me"), "me")._replace(proof=message.proof)
-        assert not is_proven(said, identity("me").key)
+        accusation = accused(claim("me"), "me")._replace(proof=message.proof)
+        assert not is_proven(accusation, identity("me").key)
