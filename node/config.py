@@ -451,5 +451,5 @@ def _split_http(text: object) -> tuple[Address | None, Path | None]:
     return tcp[0] if tcp else None, path
 
 
-from coterie.node.config_loading import ENVIRONMENT, OTHER_VARIABLES, misspelt, read_secret  # noqa: E402, F401, I001
+from coterie.node.config_loading import ENVIRONMENT, OTHER_VARIABLES, misspelt, read_secret  # noqa: E402, F401
 from coterie.node.settings import parse_expected  # noqa: E402, F401

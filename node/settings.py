@@ -144,7 +144,7 @@ class Settings:
     secret: str | bytes | None = field(
         default=None,
         repr=False,
-        metadata=option("file with the cluster secret from `coterie keygen`", "FILE", Syntax.SECRET),
+        metadata=option("file with the secret from `coterie keygen`", "FILE", Syntax.SECRET),
     )
     """The cluster secret, shared by all members. Surrounding whitespace is ignored. None is allowed
     only if ``bind`` is a loopback address."""

@@ -1,6 +1,6 @@
-"""Runs a command that answers a query or handles an event.
+"""Runs the command for a query or an event.
 
-A command cannot stall the agent, no matter how long it runs or how much it prints.
+Neither a long-running command nor a flood of output can stall the agent.
 """
 
 from __future__ import annotations
@@ -25,17 +25,15 @@ KILL_GRACE_SECONDS = 2.0
 POLL_INTERVAL_SECONDS = 0.02
 
 DRAIN_TIMEOUT_SECONDS = 0.2
-"""How long to keep reading after a command exits. A background process that it started may hold the
-pipe open indefinitely.
+"""How long to keep reading after a command exits. Its background processes may hold the pipe open
+indefinitely.
 """
 
 THROTTLE_AFTER_BYTES = 1024 * 1024
 """The amount of output after which reading is throttled."""
 
 THROTTLE_DELAY_SECONDS = 0.02
-"""The delay after each throttled read. It applies backpressure to the command and lets the agent do
-other work.
-"""
+"""The delay after each throttled read, which leaves the agent time for other work."""
 
 STRING_HEADER_BYTES = 3
 """The encoding overhead of a string in a payload."""
@@ -138,9 +136,7 @@ class Run:
 
     @property
     def answer(self) -> str | dict[str, str]:
-        """The command's output. After a failure, a dict with `error` and as much `output` as
-        fits.
-        """
+        """The command's output, or on failure a dict with `error` and the truncated `output`."""
         if not self.fault:
             return self._text
         error = {"error": f"the command {self.fault}"}
@@ -151,7 +147,7 @@ class Run:
 
 
 async def _write_stdin(pipe: trio.abc.SendStream, payload: bytes) -> None:
-    """Write `payload` to stdin. The command does not have to read all of it."""
+    """Write `payload` to stdin. The command may exit without reading it."""
     with suppress(trio.BrokenResourceError):
         async with pipe:
             await pipe.send_all(payload)
@@ -160,7 +156,7 @@ async def _write_stdin(pipe: trio.abc.SendStream, payload: bytes) -> None:
 async def _terminate(process: trio.Process) -> None:
     """Terminate a running command and its process group.
 
-    If the command has already exited, any background processes that it started keep running.
+    If the command has already exited, its background processes keep running.
     """
     if process.returncode is not None:
         return

@@ -27,9 +27,7 @@ def reach(group: int, signum: int = 0) -> bool:
 
 
 def end(process: subprocess.Popen[bytes], kill_after: float) -> None:
-    """Terminate the process group of `process`: SIGTERM, then SIGKILL after `kill_after`
-    seconds.
-    """
+    """Send SIGTERM to the group of `process`, then SIGKILL after `kill_after` seconds."""
     for signum in (signal.SIGTERM, signal.SIGKILL):
         if process.poll() is not None and not reach(process.pid):
             return

@@ -40,9 +40,7 @@ def vitals(peer: Peer, padding: object = b"") -> dict[str, Any]:
 
 
 def resident_memory() -> int:
-    """Return the resident set size in bytes, or its peak if the OS does not report the current
-    size.
-    """
+    """Return the resident set size in bytes, or its peak where /proc is unavailable."""
     with suppress(OSError, ValueError):
         pages = Path("/proc/self/statm").read_text("ascii").split()[1]
         return int(pages) * os.sysconf("SC_PAGE_SIZE")

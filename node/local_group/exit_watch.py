@@ -67,9 +67,7 @@ class ExitWatcher:
                 path.rename(directory / self._name)
 
     async def run(self, on_exit: Callable[[str], object]) -> None:
-        """Call `on_exit` with the replica ID of each process that is killed. Runs until
-        cancelled.
-        """
+        """Call `on_exit` with the replica ID of each killed process, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._rescan_loop)
             while True:

@@ -21,9 +21,7 @@ SHARED_DIRS = ("/tmp", "/dev/shm")  # noqa: S108
 """World-writable directories. `make_private` verifies the ownership of the subdirectories."""
 
 SAFE_NAME_PATTERN = re.compile(r"[a-z0-9_-]{1,40}")
-"""Matches application names that are safe as directory names, even on case-insensitive file
-systems.
-"""
+"""Matches names that are safe as directory names, even on case-insensitive file systems."""
 
 
 @lru_cache(64)
@@ -37,8 +35,7 @@ def directory_name(application: str) -> str:
 
 
 def group_directories(application: str) -> list[Path]:
-    """Return the candidate runtime directories of `application`, in a fixed order without
-    duplicates.
+    """Return the distinct candidate runtime directories of `application`, in a fixed order.
 
     The directories may not exist yet, and this process may be unable to use some of them.
     """
@@ -66,8 +63,9 @@ def login_directory() -> str:
 
 
 def _is_owned_by(directory: str, user: int) -> bool:
-    """Return whether `user` owns `directory`. After `su`, XDG_RUNTIME_DIR may belong to another
-    user.
+    """Return whether `user` owns `directory`.
+
+    After `su`, XDG_RUNTIME_DIR may still belong to the previous user.
     """
     if not os.path.isabs(directory):
         return False

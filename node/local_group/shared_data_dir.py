@@ -28,19 +28,15 @@ from coterie.node.storage.disk import FILE, WAL_FILE, is_used, read_records, uns
 log = logging.getLogger("coterie")
 
 FIRST_SCAN_DELAY_SECONDS = 5.0
-"""The delay before the first scan, which lets processes that start together claim their
-subdirectories.
-"""
+"""Gives concurrently starting processes time to claim their subdirectories."""
 
 SCAN_INTERVAL_SECONDS = 60.0
 
 SUBDIR_PATTERN = re.compile("(fork-)?[0-9]+")
-"""Matches the names of subdirectories. Those of forked children are inside their parent's
-directory.
-"""
+"""Matches subdirectory names. Forked children use `fork-N` inside the parent's directory."""
 
 RECOVERY_ERRORS = (OSError, sqlite3.Error, CrdtError, NodeError, RuntimeError)
-"""Errors after which a subdirectory is skipped. trio raises `RuntimeError` if it cannot start a
+"""Errors after which a subdirectory is skipped. `RuntimeError` means that trio could not start a
 thread.
 """
 
@@ -59,9 +55,7 @@ class Parts:
         self._secrets = secrets
         self._locks = LockDirectory(directory)
         self._seen: dict[Path, object] = {}
-        """The fingerprint of each orphan at its last inspection, so that unchanged orphans are
-        skipped.
-        """
+        """The fingerprint of each inspected orphan. Unchanged orphans are skipped."""
         self._number = 0
 
     def take(self, number: int) -> bool:
@@ -138,9 +132,7 @@ class Parts:
             await trio.sleep(SCAN_INTERVAL_SECONDS)
 
     def numbers(self) -> list[int]:
-        """Return the numbers of the other subdirectories that have a database, in ascending
-        order.
-        """
+        """Return the sorted numbers of all other subdirectories with a database."""
         names = list[str]()
         with suppress(OSError):  # `Disk` reports problems with the directory.
             names = [path.name for path in self._directory.iterdir()]

@@ -1,18 +1,17 @@
-"""Lock files through which the processes of an application on one host discover each other.
+"""Lock files through which the processes of an application on a host discover each other.
 
-Each process takes a *slot* in its group: the lowest free number. It keeps the file with that name
-locked while it runs, and writes its address into the file. The OS releases the lock when the
-process dies, so a new process can always list the live processes, and the group needs no
-coordinator.
+Each process takes a *slot* in its group: the lowest free number. While running, the process keeps
+the slot file locked, with its address as the contents. The OS releases the lock when the process
+dies, so a new process can always list the live processes, and the group needs no coordinator.
 
     gate       the startup lock, held briefly while a process takes a slot
     secret     the group's secret, in the format of `coterie keygen`
     1, 2, …    the slots
-    port-…     locked by the member that serves a well-known port; see `well_known_port.py`
+    port-…     locked by the member serving a well-known port; see `well_known_port.py`
     runs-…     a named pipe per process, for exit detection; see `exit_watch.py`
 
-These files are mirrored in several directories (`runtime_dirs.py`). A process reads and writes
-every directory that it can use, and running processes recreate deleted files.
+The files are mirrored in several directories (`runtime_dirs.py`). A process reads and writes every
+usable directory, and running processes recreate deleted files.
 """
 
 from __future__ import annotations
@@ -82,9 +81,7 @@ class LockDirectory:
                 _release(self._files.pop(name))
 
     def detach_after_fork(self) -> None:
-        """Close all files in a forked child without unlocking them, so the parent keeps its
-        locks.
-        """
+        """Close all files in a forked child without unlocking, so the parent keeps its locks."""
         while self._files:
             self._files.popitem()[1].close()
 
@@ -172,7 +169,7 @@ class Slots:
         self._last_snapshot: dict[str, object] = {}
 
     def directories(self) -> list[Path]:
-        """Return the runtime directories that this process can use."""
+        """Return the usable runtime directories."""
         return list(self._directories)
 
     @asynccontextmanager
@@ -269,10 +266,9 @@ class Slots:
 
     @property
     def changed(self) -> bool:
-        """Whether a file was deleted or replaced, or the user logged in, since the last
-        `startup_lock`.
+        """Whether a file was deleted or replaced, or the user logged in, since `startup_lock`.
 
-        This is polled frequently, so it checks only those few paths.
+        This property is polled frequently, so it checks only a few paths.
         """
         return any(file_fingerprint(path) != seen for path, seen in self._last_snapshot.items())
 
@@ -286,9 +282,7 @@ class Slots:
         return {path: file_fingerprint(path) for path in paths}
 
     def _for_each_directory(self, action: Callable[[LockDirectory], None]) -> None:
-        """Apply `action` to each directory, and drop those where it fails, such as on a full
-        disk.
-        """
+        """Apply `action` to each directory, and stop using a directory after an `OSError`."""
         errors = {}
         for path, directory in list(self._directories.items()):
             try:

@@ -18,8 +18,8 @@ from contextlib import suppress
 from hashlib import blake2b
 
 import trio
-from coterie.node.network_namespace.addresses import GOSSIP_PORT, split_join
-from coterie.node.network_namespace.udp import (
+from coterie.node.network.addresses import GOSSIP_PORT, split_join
+from coterie.node.network.udp import (
     allow_takeover,
     bind,
     is_everywhere,
@@ -46,9 +46,7 @@ port.
 """
 
 APPLICATION_PORTS = range(20_000, 30_000)
-"""The range for derived ports. It is below the ephemeral range and rarely used by other
-programs.
-"""
+"""The range for derived ports, which is rarely used and below the ephemeral range."""
 
 OnDatagram = Callable[[socket.socket, bytes, Address], None]
 

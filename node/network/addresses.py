@@ -87,9 +87,7 @@ def _check_numeric_host(setting: str, host: str) -> None:
 
 
 def parse_address(setting: str, text: object, default_port: int | None = None) -> Address:
-    """Parse a local address. The host must be an IP address, since a name may resolve to
-    several.
-    """
+    """Parse a local address. Host names are rejected, since a name may have several IPs."""
     setting_port = DEFAULT_PORTS.get(setting, GOSSIP_PORT)
     host, port = split_address(
         setting, text, setting_port if default_port is None else default_port

@@ -33,9 +33,7 @@ STARTUP_TIMEOUT_SECONDS = 1.0
 """How long startup waits for name resolution. Late results are used when they arrive."""
 
 JOIN_TIMEOUT_SECONDS = 3.0
-"""How long `Node.join` waits for name resolution. This is shorter than the timeout of HTTP
-clients.
-"""
+"""How long `Node.join` waits for name resolution. HTTP clients have a longer timeout."""
 
 REFRESH_INTERVAL_ALONE_SECONDS = 2.0
 """The interval between lookups while no other member is alive."""
@@ -69,9 +67,7 @@ class Seeds:
         self._errors = {endpoint: "" for endpoint in endpoints if not is_number(endpoint[0])}
         """The last error of each seed that needs resolving, or "" after a successful lookup."""
         self.unheard = set(self._errors)
-        """The names that have never resolved. They may hide members that this node has not
-        discovered.
-        """
+        """The names that have never resolved, and so may stand for undiscovered members."""
         self._known: list[Address] = []
         self._resolved: dict[Endpoint, list[Address]] = {}
 
@@ -96,8 +92,9 @@ class Seeds:
     async def look_on(
         self, is_alone: Callable[[], bool], on_change: Callable[[Found], object]
     ) -> None:
-        """Re-resolve the names forever and report each change. Returns immediately without
-        names.
+        """Re-resolve the names forever, and call `on_change` for each change.
+
+        Returns immediately if all seeds are IP addresses.
         """
         async with trio.open_nursery() as nursery:
             for endpoint in self._errors:

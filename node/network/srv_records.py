@@ -13,9 +13,7 @@ LOOKUP_TIMEOUT_SECONDS = 10.0
 
 
 def query_srv(name: str) -> list[tuple[str, int]]:
-    """Return the targets of `name` as (host, port), best first. Raises `OSError` if there are
-    none.
-    """
+    """Return the (host, port) targets of `name`, best first, or raise `OSError` if none exist."""
     resolver = dns.resolver.Resolver()
     names = [name] if name.startswith("_") else [name, SERVICE_PREFIX + name]
     failure = f"{name} has no SRV records"

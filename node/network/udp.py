@@ -40,9 +40,7 @@ IPV4_MAPPED_PREFIX = "::ffff:"
 """The prefix of an IPv4-mapped IPv6 address (RFC 4291, section 2.5.5.2)."""
 
 DOCUMENTATION_ADDRESSES = ("2001:db8::1", "192.0.2.1")
-"""Addresses reserved for documentation. No network uses them, so they match only the default
-route.
-"""
+"""Reserved addresses that no network uses, so they match only the default route."""
 
 SIOCGIFADDR = 0x8915
 """The ioctl that returns an interface's IPv4 address; see linux/sockios.h and netdevice(7)."""
@@ -312,9 +310,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_scoped(host: str) -> bool:
-    """Return whether `host` is an IPv6 link-local address, which is ambiguous without an
-    interface.
-    """
+    """Return whether `host` is IPv6 link-local, and so ambiguous without an interface."""
     ip = ipaddress.ip_address(host)
     return ip.version == 6 and ip.is_link_local
 

@@ -12,10 +12,10 @@ ACL_ATTRIBUTE = "system.posix_acl_access"
 
 
 class WholeFile:
-    """A file that appears at its path only when it is complete.
+    """A file that appears under its final name only when complete.
 
-    Until `finish` is called, the data is in a temporary file in the same directory, which only the
-    current user can read.
+    Until `finish` is called, the data is in a temporary file in the same directory, readable only
+    by the current user.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
@@ -62,7 +62,7 @@ class WholeFile:
 
     def discard(self) -> None:
         """Remove the temporary file. Does nothing after `finish`."""
-        # On a full disk, `close` fails too, because it retries the buffered write.
+        # On a full disk, `close` retries the buffered write and fails too.
         with suppress(OSError):
             self._file.close()
         with suppress(FileNotFoundError):

@@ -67,7 +67,7 @@ class Restored(NamedTuple):
     """The result of a restore."""
 
     written: int
-    """The number of deleted entries that were rewritten."""
+    """The number of deleted entries rewritten by `undelete`."""
     left_out: int
     """The number of values that were skipped because they would be unpickled."""
 
@@ -90,9 +90,7 @@ def encode_backup(chunks: Iterable[bytes], key: bytes = b"") -> Iterator[bytes]:
 
 
 def _mac_chunk(prefix_hash: bytes, key: bytes) -> bytes:
-    """Return the length-prefixed MAC chunk for a file whose preceding bytes hash to
-    `prefix_hash`.
-    """
+    """Return the length-prefixed MAC chunk for the bytes that hash to `prefix_hash`."""
     name = blake2b(
         prefix_hash, digest_size=HASH_BYTES, key=key, person=b"coterie backup"
     ).hexdigest()
@@ -114,7 +112,7 @@ def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
         if line.startswith(MAGIC) and version.isdigit():
             why = f"it has format {int(version)}, and this release reads format {FORMAT_VERSION}"
             raise BackupError("cannot read the backup", why=why, remedy="upgrade coterie")
-        what, why = "the file is not a backup", "invalid header"
+        what, why = "invalid backup file", "it has no backup header"
         raise BackupError(what, why=why, remedy="use a file written by `coterie backup`")
     digest = blake2b(line, digest_size=HASH_BYTES)
     # Keep the hash state before and after the last chunk, which may be the MAC.
@@ -184,8 +182,7 @@ async def contents(peer: Peer, observers: set[Any], key: bytes) -> AsyncGenerato
 
 async def save(path: str | os.PathLike[str], blocks: AsyncGenerator[bytes, None]) -> None:
     """Write `blocks` to `path` atomically."""
-    # Use a private limiter, because the application's blocking calls may exhaust trio's default
-    # one.
+    # The application's blocking calls may exhaust trio's default limiter.
     in_thread = partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1))
     file = WholeFile(path)
     try:
@@ -237,8 +234,8 @@ async def join(
             await trio.lowlevel.checkpoint()
     except CrdtError as error:
         raise _damaged(str(error)) from None
-    # The dots of skipped values stay out of the causal context, so that a member that has those
-    # values can still deliver them. If no such member will return, the gaps could never be filled.
+    # The dots of skipped values stay out of the causal context, so other members can still deliver
+    # the values. If the original cluster is gone, the gaps could never be filled.
     if is_gone:
         dots = NOTHING
     elif sum(1 for _ in dots.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:

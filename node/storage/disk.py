@@ -82,17 +82,13 @@ reading the database. Each truncation of the log costs an fsync.
 """
 
 PAGE_CACHE_KIB = 512
-"""The size of SQLite's page cache. It is small because a node reads its database only at
-startup.
-"""
+"""SQLite's page cache is small, because a node reads its database only at startup."""
 
 FORK_TIMEOUT_SECONDS = 5.0
 """How long a fork waits for an unresponsive disk."""
 
 BUSY_TIMEOUT_MS = 5000
-"""How long a write waits for other programs that have the database open, such as an operator's
-SQLite shell.
-"""
+"""How long a write waits for external programs, such as an operator's SQLite shell."""
 
 REMEDY_NEW_DIRECTORY = "use a new data_dir: the other members still have the data"
 REMEDY_DISK_SPACE = "check the free space and health of the disk, then restart"
@@ -130,8 +126,7 @@ class Disk:
         self._write_lock = trio.Lock()
         self._has_pending = trio.Event()
         self._progress = trio.Event()
-        # Use a private limiter, because the application's blocking calls may exhaust trio's default
-        # one.
+        # The application's blocking calls may exhaust trio's default limiter.
         self._limiter = trio.CapacityLimiter(1)
         self._exit_stack = ExitStack()
         self._is_in_use = False
@@ -237,9 +232,7 @@ class Disk:
             self._database.close()
 
     def _copy_legacy_database(self) -> None:
-        """Copy a database written by release 0.1.0 or earlier, which cannot read the current
-        format.
-        """
+        """Preserve a database from release 0.1.0 or earlier, which cannot read the new format."""
         execute, path = self._database.execute, self._legacy_path
         has_records = execute("SELECT 1 FROM records LIMIT 1").fetchone()
         has_checksum = execute("SELECT 1 FROM records WHERE key = ?", (checksum.RECORD,)).fetchone()
@@ -290,20 +283,17 @@ class Disk:
                 await self._save_waiting()
 
     async def scrub(self) -> bool:
-        """Try to truncate the WAL, which removes old values from it, and return whether that
-        worked.
+        """Try to remove old values from the WAL by truncating it. Returns True on success.
 
-        This does not wait for other programs that are reading the database, since they may need the
-        WAL for hours.
+        This does not wait for external readers of the database, which may need the WAL for hours.
         """
         return await self._run_exclusively(self._scrub)
 
     async def rewrite(self) -> str:
-        """Vacuum the database and delete the legacy copy. Return an error message, or "" on
-        success.
+        """Vacuum the database and delete the legacy copy. Returns an error message or "".
 
-        SQLite overwrites deleted records, but not the stale copies that it leaves behind when it
-        moves records within or between pages.
+        SQLite overwrites deleted records, but moving records within or between pages leaves stale
+        copies behind.
         """
         return await self._run_exclusively(self._rewrite)
 

@@ -105,9 +105,7 @@ class DiskKey:
 
 
 def find_key(key_id: int, keys: Sequence[DiskKey]) -> DiskKey | None:
-    """Return the key with `key_id`, or None for 0. Raises `MissingKeyError` if it is not in
-    `keys`.
-    """
+    """Return the key with `key_id`, or None for 0. Raises `MissingKeyError` if not found."""
     found = next((key for key in keys if key.id == key_id), None)
     if key_id and found is None:
         raise MissingKeyError(has_other_keys=bool(keys))

@@ -18,7 +18,7 @@ from tests.agent.certificates import authority, signed
 
 @pytest.fixture(autouse=True)
 def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A settings file in the working directory."""
+    """Create a settings file in the working directory."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "secret").write_text(new_secret())
     (tmp_path / "secret").chmod(0o600)

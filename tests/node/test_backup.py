@@ -50,8 +50,8 @@ def test_any_corruption_is_detected(data):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"", "the file is not a backup"),
-        (b"SQLite format 3\0" + bytes(100), "the file is not a backup"),
+        (b"", "no backup header"),
+        (b"SQLite format 3\0" + bytes(100), "no backup header"),
         (b"coterie backup 2\n", r"format 2, and this release reads format 1\); try: upgrade"),
         (VALID_FILE + b"x", "checksum mismatch"),
     ],
@@ -75,9 +75,7 @@ async def test_restore_rejects_undecodable_chunks(tmp_path):
 
 
 async def test_backup_is_consistent_under_concurrent_writes(tmp_path):
-    """Each write moves a unit between two entries, so every consistent snapshot has the same
-    sum.
-    """
+    """Move units between entries, so that every consistent snapshot has the same sum."""
     path, size = tmp_path / "backup", 3000
     async with Node(config("n")) as node:
         entries = node.map("m")

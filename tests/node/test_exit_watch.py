@@ -15,7 +15,7 @@ from coterie.node.local_group.exit_watch import ExitWatcher
 
 @pytest.fixture
 def process(tmp_path):
-    """A factory for the exit watchers of simulated processes.
+    """Return a factory for the exit watchers of simulated processes.
 
     Calling `close_descriptors` on a watcher has the same effect as killing its process.
     """

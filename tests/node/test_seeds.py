@@ -1,6 +1,4 @@
-"""Tests for seed resolution: names are re-resolved, all addresses are used, and errors are not
-fatal.
-"""
+"""Tests for resolving seed names and seed files, and for refreshing them periodically."""
 
 from __future__ import annotations
 
@@ -69,8 +67,10 @@ async def test_all_addresses_of_all_names_are_returned(resolver: Resolver) -> No
     found = await seed_list.look_up()
     assert found.gone == []
     assert found.addresses == [
-        *addresses_of("10.0.0.1", "fd00::1", "10.0.0.2"), *addresses_of("10.0.0.9", port=1), *addresses_of("10.0.0.2", port=2),
-    ]  # fmt: skip
+        *addresses_of("10.0.0.1", "fd00::1", "10.0.0.2"),
+        *addresses_of("10.0.0.9", port=1),
+        *addresses_of("10.0.0.2", port=2),
+    ]
     assert seed_list._errors
     assert not seed_list.unheard
 
@@ -429,7 +429,7 @@ async def test_readiness_reason_is_cleared_when_another_member_joins() -> None:
 
 
 async def test_unreachable_advertised_address_is_logged(caplog, monkeypatch):
-    """This happens when a container does not publish the port that it advertises."""
+    """Simulate a container that advertises a port without publishing it."""
     monkeypatch.setattr(readiness, "UNANSWERED_AFTER", SECOND // 10)
     # This socket never responds.
     with bind(Address("127.0.0.1", 0)) as other:
@@ -445,9 +445,7 @@ async def test_unreachable_advertised_address_is_logged(caplog, monkeypatch):
 async def test_node_keeps_running_while_its_interface_has_no_address(
     fast_refresh, monkeypatch, tmp_path
 ):
-    """An unplugged cable must not stop the node: a supervisor would treat that as a config
-    error.
-    """
+    """Simulate an unplugged cable. A supervisor would mistake an exit for a config error."""
     hosts, file = ["127.0.0.1"], tmp_path / "members"
     file.write_text("")
     monkeypatch.setattr(udp, "cards", lambda: ["eth7"])

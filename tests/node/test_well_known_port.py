@@ -122,7 +122,7 @@ NOWHERE = Address("127.0.0.1", 9)
 
 @pytest.fixture
 def port():
-    """A free address that stands in for the default port."""
+    """Return a free address that stands in for the default port."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
         free.bind(("127.0.0.1", 0))
         return Address(*free.getsockname())

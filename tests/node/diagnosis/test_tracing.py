@@ -118,7 +118,7 @@ def test_request_spans_and_their_children_join_the_client_trace(receiver):
 
 @pytest.mark.long
 def test_unreachable_collector_does_not_block_shutdown(receiver):
-    """The exporter retries for ten seconds, so the agent must exit without waiting for it."""
+    """Check that the agent exits without waiting for the exporter's ten seconds of retries."""
     receiver.socket.close()
     with tracing_agent(receiver.server_port) as (agent, client):
         client.get("v1", "members")
@@ -128,7 +128,7 @@ def test_unreachable_collector_does_not_block_shutdown(receiver):
 
 @pytest.fixture
 def provider(monkeypatch):
-    """An application's tracer provider, which records spans in its `exporter`."""
+    """Return an application's tracer provider, which records spans in its `exporter`."""
     provider = TracerProvider(shutdown_on_exit=False)
     provider.exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(provider.exporter))
