@@ -18,6 +18,12 @@ from contextlib import suppress
 from hashlib import blake2b
 
 import trio
+
+from coterie.gossip import Address, Peer
+from coterie.gossip.members.reconnect import CommonPorts
+from coterie.node.errors import StartError
+from coterie.node.local_group.slots import Slots, network_namespace
+from coterie.node.log_events import log_event
 from coterie.node.network.addresses import GOSSIP_PORT, split_join
 from coterie.node.network.udp import (
     allow_takeover,
@@ -26,12 +32,6 @@ from coterie.node.network.udp import (
     is_local,
     is_loopback,
 )
-
-from coterie.gossip import Address, Peer
-from coterie.gossip.members.reconnect import CommonPorts
-from coterie.node.errors import StartError
-from coterie.node.local_group.slots import Slots, network_namespace
-from coterie.node.log_events import log_event
 from coterie.node.node_lock import in_forks
 
 log = logging.getLogger("coterie")

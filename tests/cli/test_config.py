@@ -145,7 +145,7 @@ def test_check_exits_with_1_on_expired_certificate(
     assert main(["config", "check", *flags]) == 1
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
-    assert f"coterie: http_cert: the certificate in {old.cert} has expired on" in err
+    assert f"coterie: http_cert: the certificate in {old.cert} expired on" in err
 
 
 def test_disk_key_is_validated_but_never_printed(

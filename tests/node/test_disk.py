@@ -252,7 +252,7 @@ OPEN_PROGRAM = "import sys; from coterie.node.storage.disk import Disk; Disk(sys
 def open_in_subprocess(path):
     """Open the directory in another process, and return its error output."""
     command = [sys.executable, "-c", OPEN_PROGRAM, str(path)]
-    return subprocess.run(command, capture_output=True, insert_text_record=True, check=False).stderr
+    return subprocess.run(command, capture_output=True, text=True, check=False).stderr
 
 
 def test_lock_survives_copying_the_directory_in_the_same_process(tmp_path):

@@ -31,7 +31,7 @@ def name_server(monkeypatch):
                 found = records.get(entry.name.to_text(omit_final_dot=True))
                 if found is None:
                     answer.set_rcode(dns.rcode.NXDOMAIN)
-                elif entry.rdtype == dns.rdatatype.SRV_PREFIX:
+                elif entry.rdtype == dns.rdatatype.SRV:
                     answer.answer = [dns.rrset.from_text(entry.name, 0, "IN", "SRV", *found)]
                 sock.sendto(answer.to_wire(), received[1])
 
