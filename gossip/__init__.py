@@ -1,25 +1,40 @@
-"""Cluster membership and replicated data: the protocol of one member, without I/O.
+"""Sans-I/O implementation of the cluster protocol: SWIM membership and CRDT replication.
 
-`Peer` is a whole member as a state machine. It is driven like this, by the node as by the
-simulator:
+`Peer` is the state machine of one cluster member. It opens no sockets, reads no clocks and writes
+no files. A *driver* feeds it datagrams and the current time, and performs the *effects* that it
+returns. There are two drivers, the real node (`coterie.node`) and the simulator (`coterie.sim`), so
+both run the same protocol code.
 
-1. Wait for a datagram, a local write (`on_write`), or `next_wake`.
-2. Make one call: `receive(datagram, source, now)`, or `wake(now)`.
-3. Take `effects()` and perform each, in order.
-4. Read `next_wake`, and begin again.
+After calling `Peer.start`, a driver repeats these steps:
 
-A driver that learns that a host refused a datagram, as sockets on Linux do, calls `refused(quoted,
-now)` in place of `receive`; one that learns from its system that another member's process has ended
-calls `ended(replica, now)`. It hands in all datagrams that have arrived before it calls `wake`: an
-answer in the socket counts, however late it is read.
+1. Wait until a datagram arrives, a local write calls `Peer.on_write`, or the time reaches
+   `Peer.next_wake`.
+2. Call `receive(datagram, source, now)` for a datagram, or `wake(now)` otherwise.
+3. Call `effects()` and perform the effects in order: send datagrams, persist records, and deliver
+   events to the application.
 
-`now` is integer nanoseconds of a monotonic clock. Waking late is fine, waking early is harmless.
+`now` is the reading of a monotonic clock, in integer nanoseconds. It is safe to call `wake` early
+or late. However, the driver must deliver all queued datagrams first, so an ack that is already in
+the socket buffer is not mistaken for a probe timeout.
 
-A datagram is opened and decoded (`wire`), and each message is dispatched (`dispatch`) to a protocol
-machine: `members` has the member table, suspicions, dissemination and reconnection; `probing` the
-failure detector and coordinates; `data` the replication of values; `users` broadcasts and queries.
-`outbox` packs their messages into datagrams, with claims and events beside them.
-`docs/protocol.md` says what members do, and why.
+Two optional calls speed up failure detection. `refused(quoted, now)` reports an ICMP port
+unreachable error, and `ended(replica, now)` reports that the process of another member on the same
+host has exited.
+
+An incoming datagram is decrypted by `inbox`, decoded by `wire`, and routed by `dispatch` to the
+component that handles each message. Components send through `outbox`, which fills the spare room in
+each datagram with pending membership updates and user events. Most components live in these
+subpackages:
+
+* `members`: the member table, suspicion, dissemination and reconnection.
+* `probing`: the failure detector and network coordinates.
+* `replication`: push, pull and range sync of CRDT state.
+* `messaging`: user events and queries.
+* `coordination`: presence, leader election, service discovery and rate limits.
+* `sharding`: sharded maps.
+* `encryption`: session keys and the keyring.
+
+`docs/protocol.md` describes the protocol and the reasons for its design.
 """
 
 from coterie.crdt import CausalContext

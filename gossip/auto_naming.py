@@ -1,17 +1,18 @@
-"""Spare names: where its name is taken, a member that was given none takes another.
+"""Automatic renaming after a name conflict, for members without a configured name.
 
-Such a member has the name that is in its data directory, or else that of its machine, as have all
-others there, and on each copy of it. Of two that run, one goes on with the first of the names HOST,
-HOST-2, HOST-3, … that no running member has, as far as it knows. So a name is free again when its
-member has left or failed, and restarts use few names.
+Such a member starts with the name in its data directory, or else with the hostname, so processes on
+one host or on cloned hosts start with the same name. When two of them conflict, one takes the first
+name of HOST, HOST-2, HOST-3, … that no running member is known to use. A name becomes free when its
+member leaves or fails, so restarts reuse a small set of names.
 
-*Which of the two.* The one that started later, at once if it is not ready yet. A member that is
-ready is known by its name, so it gives way only after a while, when two parts of a cluster have met
-that each had one. Meanwhile a rival that is not ready gives way to it, even if that one started
-first by its clock.
+The member that started later yields, immediately if it is not ready yet. A ready member is already
+known by its name, so it yields only after a delay. This happens when a partition heals and each
+side has a member with that name. During the delay, a conflicting member that is not ready yields
+first, even if its clock shows an earlier start.
 
-*Taken.* Other members may still name a process that ended a moment ago. So the holder itself has to
-answer; or the others go on naming it for longer than a dead member is believed alive.
+A second-hand report is not enough to prove a conflict, because it may describe a process that has
+just exited. Either the conflicting process must respond itself, or the reports must continue for
+longer than failure detection takes.
 """
 
 from __future__ import annotations
@@ -24,117 +25,127 @@ from .members.reconnect import Reconnect
 from .peer_context import Shared
 from .timing import SECOND
 
-YIELD_AFTER = SECOND // 2
-"""The time after which a member that is not ready gives way to one that started later. Of two that
-are not ready, the later one has given way by then."""
+YIELD_DELAY_NS = SECOND // 2
+"""How long a member that is not ready waits before yielding to a process that started later. If
+that process is not ready either, it has yielded by then.
+"""
 
-YIELD_READY_AFTER = 3 * SECOND // 2
-"""The time after which a member that is ready gives way to one that started earlier: longer than
-`YIELD_AFTER`, so that a newcomer does so first."""
+READY_YIELD_DELAY_NS = 3 * SECOND // 2
+"""How long a ready member waits before yielding to a process that started earlier. This exceeds
+`YIELD_DELAY_NS`, so a member that is not ready yields first.
+"""
 
-TELL_AFTER = 3 * SECOND
-"""The time after which users are told of a rival: longer than one of the two takes to give way, if
-it can."""
+CONFLICT_REPORT_DELAY_NS = 3 * SECOND
+"""How long a conflict must last before it is reported to the application. This leaves enough time
+to resolve it automatically.
+"""
 
-UNREACHED_FOR = 15 * SECOND
-"""The further time for a holder that does not answer this member: longer than a suspect has to
-refute in a small cluster."""
+UNCONFIRMED_DELAY_NS = 15 * SECOND
+"""Extra delay when the conflicting process does not respond to this member. It exceeds the
+suspicion timeout of a small cluster.
+"""
 
-FORGOTTEN_AFTER = 5 * SECOND
-"""The time without a word of a rival after which it is met anew. A member that stood still for long
-names processes that ended meanwhile."""
+CONFLICT_TTL_NS = 5 * SECOND
+"""A conflict that is not seen for this long starts over. A member that resumes after a long pause
+can report processes that have exited since.
+"""
 
-PAUSE = SECOND // 50
-"""The least time between two calls to processes that others have named."""
+MIN_CONTACT_INTERVAL_NS = SECOND // 50
+"""Minimum interval between join requests to processes other members have reported."""
 
 RIVALS_MAX = 64
-"""The most rivals that are remembered; beyond that, all are met anew."""
+"""Maximum number of tracked conflicts. The table is cleared when it is full."""
 
 
-class SpareNames:
-    """Decides when this member takes another name, and which. `name` is that of its machine."""
+class AutoNamer:
+    """Decides when this member renames itself, and chooses the new name from the hostname
+    `name`.
+    """
 
     def __init__(self, shared: Shared, name: str, reconnect: Reconnect) -> None:
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers.scope(SpareNames)
+        self._timers = shared.timers.scope(AutoNamer)
         self._name = name
         self._reconnect = reconnect
-        self._met: dict[tuple[bytes, str], tuple[int, int]] = {}
-        """When each rival was met first and last, by its key and the name."""
-        self._ask_at = 0
+        self._conflicts: dict[tuple[bytes, str], tuple[int, int]] = {}
+        """When each conflict was first and last seen, by the other process's key and the name."""
+        self._next_contact_at = 0
 
-    def hear_of(self, rival: Claim, now: int) -> bool:
-        """Another member says that this process has our name. Ask the process itself; True if this
-        member has given way.
+    def on_conflict_reported(self, rival: Claim, now: int) -> bool:
+        """Handle a second-hand report of a conflict, and contact `rival` to confirm it.
+
+        Return True if this member renamed itself.
         """
-        at = Recipient(rival.address, rival.name)
-        if self._consider(rival, at, UNREACHED_FOR, now):
+        recipient = Recipient(rival.address, rival.name)
+        if self._resolve(rival, recipient, UNCONFIRMED_DELAY_NS, now):
             return True
         if ("rival", rival.key) not in self._timers:
-            self._ask_at = max(now, self._ask_at + PAUSE)
-            self._ask_later(rival, at, self._ask_at)
+            self._next_contact_at = max(now, self._next_contact_at + MIN_CONTACT_INTERVAL_NS)
+            self._schedule_contact(rival, recipient, self._next_contact_at)
         return False
 
-    def meet(self, rival: Claim, source: Address, now: int) -> bool:
-        """This process uses our name, by its own datagram. True if this member has given way."""
-        return self._consider(rival, Recipient(source), 0, now)  # whatever its name is by then
+    def on_conflict_confirmed(self, rival: Claim, source: Address, now: int) -> bool:
+        """Handle a datagram from `rival` itself. Return True if this member renamed itself."""
+        # Address the process without a name, because it may rename itself in the meantime.
+        return self._resolve(rival, Recipient(source), 0, now)
 
-    def _consider(self, rival: Claim, at: Recipient, doubt: int, now: int) -> bool:
-        patience = patience_beside(rival, self._membership.me, ready=self._shared.readiness.ready)
-        if patience is None or self._membership.me.state is State.LEFT:
+    def _resolve(self, rival: Claim, recipient: Recipient, extra_delay: int, now: int) -> bool:
+        delay = yield_delay(rival, self._membership.me, ready=self._shared.readiness.ready)
+        if delay is None or self._membership.me.state is State.LEFT:
             return False
-        met = rival.key, rival.name
-        first, last = self._met.pop(met, (now, now))
-        first = first if now - last < FORGOTTEN_AFTER else now
-        if len(self._met) >= RIVALS_MAX:
-            self._met.clear()
-        self._met[met] = first, now
-        due = first + patience + doubt
+        conflict_id = rival.key, rival.name
+        first, last = self._conflicts.pop(conflict_id, (now, now))
+        first = first if now - last < CONFLICT_TTL_NS else now
+        if len(self._conflicts) >= RIVALS_MAX:
+            self._conflicts.clear()
+        self._conflicts[conflict_id] = first, now
+        due = first + delay + extra_delay
         if now >= due:
-            self._yield(rival, at, now)
+            self._yield(rival, recipient, now)
             return True
-        if not doubt:
-            self._ask_later(rival, at, due)
+        if not extra_delay:
+            self._schedule_contact(rival, recipient, due)
         return False
 
-    def _ask_later(self, rival: Claim, at: Recipient, due: int) -> None:
-        """Call a rival, if it still is one then; its answer may make us give way."""
+    def _schedule_contact(self, rival: Claim, recipient: Recipient, due: int) -> None:
+        """Send `rival` a join request at `due` if the conflict remains, to provoke a response."""
 
-        def ask(_: int) -> None:
+        def contact(_: int) -> None:
             if rival.name == self._membership.me.name:
-                self._reconnect.call(at)
+                self._reconnect.call(recipient)
 
-        self._timers.set(("rival", rival.key), due, ask)
+        self._timers.set(("rival", rival.key), due, contact)
 
-    def _yield(self, rival: Claim, at: Recipient, now: int) -> None:
-        """Take the lowest free name, and introduce ourselves to the rival."""
+    def _yield(self, rival: Claim, recipient: Recipient, now: int) -> None:
+        """Take the first free name, and announce it to `rival`."""
         membership = self._membership
         membership.rename(free_name(self._name, membership, rival), now)
         membership.apply(rival, now)
         self._shared.listener.we_are_renamed(rival.address, now)
-        self._reconnect.call(at)
+        self._reconnect.call(recipient)
 
 
-def patience_beside(rival: Claim, me: Claim, *, ready: bool) -> int | None:
-    """How long this member keeps its name, or its key, beside a rival that has it too; None: for
-    ever.
+def yield_delay(rival: Claim, me: Claim, *, ready: bool) -> int | None:
+    """Return how long this member waits before giving up its name or key to `rival`.
+
+    None means it never does.
     """
     is_later = (me.epoch, me.key, me.more) > (rival.epoch, rival.key, rival.more)
     if ready:
-        return YIELD_READY_AFTER if is_later else None
-    return 0 if is_later else YIELD_AFTER
+        return READY_YIELD_DELAY_NS if is_later else None
+    return 0 if is_later else YIELD_DELAY_NS
 
 
-def free_name(of: str, membership: Membership, rival: Claim) -> str:
-    """The first name of this kind that neither a rival nor another running member has."""
+def free_name(base_name: str, membership: Membership, rival: Claim) -> str:
+    """Return the first variant of `base_name` that neither `rival` nor a running member uses."""
     taken = {claim.name for claim in membership.others()} | {rival.name}
-    return next(name for n in count(1) if (name := numbered(of, n)) not in taken)
+    return next(name for n in count(1) if (name := numbered(base_name, n)) not in taken)
 
 
 def numbered(name: str, number: int) -> str:
-    """The name of the member of this number among those that have one name: `web`, `web-2`, …"""
+    """Return variant `number` of `name` (`web`, `web-2`, …), truncated to the maximum length."""
     if number == 1:
         return name
-    end = f"-{number}"
-    return name.encode()[: MAX_NAME_BYTES - len(end)].decode(errors="ignore") + end
+    suffix = f"-{number}"
+    return name.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore") + suffix

@@ -1,14 +1,14 @@
-"""Frames that are larger than a datagram: sent as chunks, and put together again.
+"""Splits frames that exceed one datagram into chunks, and reassembles them.
 
-A frame on its way is a *parcel*, and each of its chunks travels as a `Piece`. The sender sends the
-first chunks; the receiver requests the others (`Want`), a window at a time, as soon as one of the
-last chunks of a window is there, and with them those before it that are lost. So the receiver sets
-the pace, a loss costs one chunk, and order does not matter. Everything is bounded: a parcel is
-dropped when its receiver stops asking, or when its chunks stop coming.
+Sending one such frame is a *transfer*. The sender transmits the first window of `Piece` messages
+unprompted. When a chunk from the last quarter of a window arrives, the receiver sends a `Want` for
+the next window and for any earlier chunks that are missing. The receiver therefore controls the
+rate, a lost datagram costs one retransmitted chunk, and order does not matter. A transfer is
+dropped when the receiver stops requesting chunks or the chunks stop arriving.
 
-One small request brings a whole window of chunks, and a recorded request can be replayed from any
-address. So chunks go only to the address that the parcel was sent to, and no more of them than loss
-explains.
+A small request triggers a whole window of chunks, and an attacker could replay it from any address.
+To prevent amplification, chunks go only to the transfer's original destination, and the number of
+retransmissions is limited.
 """
 
 from __future__ import annotations
@@ -19,111 +19,126 @@ from dataclasses import dataclass, field
 
 from coterie.gossip.member import Address, Destination, Recipient
 from coterie.gossip.timers import Timers
-from coterie.gossip.wire.messages import MAX_PIECES, Message, Piece, Want
+from coterie.gossip.wire.messages import MAX_CHUNKS, Message, Piece, Want
 
 WINDOW = 32
-"""The most chunks under way at once, to fit the default receive buffer of a socket."""
+"""Maximum number of chunks in flight, chosen to fit a socket's default receive buffer."""
 
 MAX_TRANSFERS = 256
-"""The most parcels that are kept to be sent again; the same for those that arrive, and for those
-that are remembered as done."""
+"""Maximum number of evictable outgoing transfers. Incoming and completed transfers each have the
+same limit.
+"""
 
-MAX_ARRIVING_BYTES = 128 * 1024 * 1024
-"""The most bytes of incomplete parcels: more than one of the largest. Beyond that the one that
-began first is dropped, and requested anew."""
+MAX_INCOMING_BYTES = 128 * 1024 * 1024
+"""Maximum total size of incomplete incoming transfers, which exceeds the largest frame. Beyond it,
+the oldest transfer is dropped and its data has to be requested again.
+"""
 
 MAX_KEPT_BYTES = 8 * 1024 * 1024
-"""The most bytes of sent parcels, beside the newest; a receiver that asks too late gets the data by
-asking for all of it anew. Those that their sender keeps do not count."""
+"""Maximum total size of evictable outgoing transfers; the newest is always retained. A receiver
+whose transfer was evicted has to repeat its original request.
+"""
 
-MAX_TRIES = 8
-"""The most requests for missing chunks without any progress."""
+MAX_RETRIES = 8
+"""Maximum number of consecutive requests for missing chunks without any progress."""
 
-TIMES = 1 + MAX_TRIES
-"""The most times that the chunks of a parcel are sent, on average; then the parcel is dropped: far
-more than any loss needs under which a parcel arrives at all."""
+MAX_SENDS_PER_CHUNK = 1 + MAX_RETRIES
+"""A transfer is dropped once its chunks have been sent this many times on average. Any loss rate at
+which a transfer can complete needs far fewer.
+"""
 
 
 @dataclass(slots=True)
-class SentParcel:
-    """A parcel that was sent."""
+class OutgoingTransfer:
+    """A sent frame, retained for retransmission."""
 
     destination: Destination
     parts: list[bytes]
-    left: int
-    """The chunks that may still be sent."""
+    sends_left: int
+    """The remaining budget of chunk transmissions."""
     lasts: bool
-    """Whether it is kept until it is forgotten."""
-    was_wanted: bool = True
-    """Whether more of it was asked for since `urge`, or since the last look at it."""
+    """Whether the transfer is pinned, so that only `Chunker.forget` removes it."""
+    was_requested: bool = True
+    """Whether the receiver has requested chunks since the last `urge` or idle check."""
 
 
 @dataclass(slots=True)
-class Arriving:
-    """A parcel of which some chunks have arrived."""
+class IncomingTransfer:
+    """A partially received frame."""
 
     sender: str
     total: int
     requested: list[int]
-    """The chunks that may be under way, in the order in which they were sent."""
+    """The indexes of the chunks that may be in flight, in the order in which they were sent."""
     next: int
-    """The first chunk that was not requested yet."""
+    """The index of the first chunk that has not been requested yet."""
     due: int = 0
-    """When it is asked for what is lost, unless more of it comes before."""
-    tries: int = 0
+    """When to request the missing chunks, unless another chunk arrives first."""
+    retries: int = 0
     size: int = 0
-    """The bytes that have arrived."""
+    """Number of bytes received."""
     parts: dict[int, bytes] = field(default_factory=dict)
 
-    def wanted(self, came: int) -> tuple[int, ...]:
-        """What to request when the chunk at this place of those under way has come: what was sent
-        before it and is lost, and the next ones.
+    def next_request(self, position: int) -> tuple[int, ...]:
+        """Advance the window after the chunk `requested[position]` has arrived.
+
+        Return the indexes to request: missing chunks that were sent earlier, then new chunks.
         """
-        lost = [place for place in self.requested[:came] if place not in self.parts]
+        lost = [index for index in self.requested[:position] if index not in self.parts]
         after = min(self.total, self.next + WINDOW - len(lost))
         wanted = (*lost, *range(self.next, after))
-        self.requested, self.next = [*self.requested[came + 1 :], *wanted], max(self.next, after)
+        self.requested, self.next = (
+            [*self.requested[position + 1 :], *wanted],
+            max(self.next, after),
+        )
         return wanted
 
 
-class Chunks:
-    """Sends and receives parcels."""
+class Chunker:
+    """Sends and receives chunked frames."""
 
     def __init__(
         self,
         *,
         timers: Timers,
         first: int,
-        patience: int,
-        piece_bytes: int,
+        timeout: int,
+        chunk_bytes: int,
         send: Callable[[Destination, Message], None],
     ) -> None:
-        """`first` is the number of the first parcel: a random one, or chunks of two boots of a
-        sender could be put together.
+        """Create a chunker that numbers its transfers upward from `first`.
+
+        `first` must be random. Otherwise a receiver could combine chunks from before and after a
+        restart of the sender.
         """
-        self._timers = timers.scope(Chunks)
-        self._patience = patience
-        self._piece_bytes = piece_bytes
+        self._timers = timers.scope(Chunker)
+        self._timeout = timeout
+        self._chunk_bytes = chunk_bytes
         self._send = send
         self.number = first
-        """That of the latest parcel."""
-        self._kept: dict[int, SentParcel] = {}
+        """The number of the most recent outgoing transfer."""
+        self._kept: dict[int, OutgoingTransfer] = {}
         self._passing: dict[int, None] = {}
-        """Those of them that make room for others."""
+        """The numbers of the outgoing transfers that are not pinned, oldest first."""
         self._passing_bytes = 0
-        self._arriving: OrderedDict[tuple[Address, int], Arriving] = OrderedDict()
-        self._arriving_bytes = 0
+        self._arriving: OrderedDict[tuple[Address, int], IncomingTransfer] = OrderedDict()
+        self._incoming_bytes = 0
         self._done: OrderedDict[tuple[Address, int], None] = OrderedDict()
 
     def ship(self, destination: Destination, frame: bytes, *, lasts: bool = False) -> int:
-        """Send a frame in chunks; its number. One that `lasts` is kept until `forget`."""
-        size = self._piece_bytes
+        """Send `frame` in chunks and return the transfer number, or 0 if it is too large.
+
+        If `lasts` is true, the transfer is pinned until the caller passes it to `forget`.
+        """
+        size = self._chunk_bytes
         parts = [frame[at : at + size] for at in range(0, len(frame), size)]
-        if len(parts) > MAX_PIECES:
-            return 0  # concurrent values of the largest size, of which the next write leaves one
+        if len(parts) > MAX_CHUNKS:
+            # Only a key with many concurrent values of maximum size gets this large, and the next
+            # write replaces them with one value.
+            return 0
         self.number += 1
-        kept = SentParcel(destination, parts, TIMES * len(parts), lasts)
-        self._kept[self.number] = kept
+        transfer = OutgoingTransfer(destination, parts, MAX_SENDS_PER_CHUNK * len(parts), lasts)
+        self._kept[self.number] = transfer
         if not lasts:
             self._passing[self.number] = None
             self._passing_bytes += len(frame)
@@ -131,123 +146,136 @@ class Chunks:
             len(self._passing) > 1 and self._passing_bytes > MAX_KEPT_BYTES
         ):
             self.forget(next(iter(self._passing)))
-        for place in range(min(WINDOW, len(parts))):
-            self._send_piece(self.number, kept, place)
+        for index in range(min(WINDOW, len(parts))):
+            self._send_chunk(self.number, transfer, index)
         return self.number
 
     def forget_soon(self, now: int) -> None:
-        """Forget the parcels that do not last, as soon as their receivers have stopped asking: else
-        they take memory until others need their room.
-        """
-        if self._passing and "sent parcels" not in self._timers:
-            self._timers.set("sent parcels", now + TIMES * self._patience, self._forget_unwanted)
+        """Schedule the eviction of unpinned transfers whose receivers have stopped requesting.
 
-    def _forget_unwanted(self, now: int) -> None:
+        Otherwise they would use memory until newer transfers displace them.
+        """
+        if self._passing and "evict idle" not in self._timers:
+            self._timers.set(
+                "evict idle", now + MAX_SENDS_PER_CHUNK * self._timeout, self._evict_idle
+            )
+
+    def _evict_idle(self, now: int) -> None:
         for number in [*self._passing]:
-            kept = self._kept[number]
-            if not kept.was_wanted:
+            transfer = self._kept[number]
+            if not transfer.was_requested:
                 self.forget(number)
-            kept.was_wanted = False
+            transfer.was_requested = False
         self.forget_soon(now)
 
     def is_wanted(self, number: int) -> bool:
-        """Whether more of a parcel was asked for since `urge`."""
-        kept = self._kept.get(number)
-        return kept is not None and kept.was_wanted
+        """Return whether the receiver has requested chunks since the last call to `urge`."""
+        transfer = self._kept.get(number)
+        return transfer is not None and transfer.was_requested
 
     def urge(self, number: int) -> None:
-        """Send the first chunk of a parcel again, unless more was asked for since the last call:
-        perhaps none has arrived.
+        """Resend the first chunk, unless the receiver has requested chunks since the last call.
+
+        If the whole first window was lost, the receiver does not know the transfer exists.
         """
-        kept = self._kept.get(number)
-        if kept is not None:
-            if not kept.was_wanted and kept.left:
-                self._send_piece(number, kept, 0)
-            kept.was_wanted = False
+        transfer = self._kept.get(number)
+        if transfer is not None:
+            if not transfer.was_requested and transfer.sends_left:
+                self._send_chunk(number, transfer, 0)
+            transfer.was_requested = False
 
-    def on_want(self, want: Want) -> None:
-        """Send requested chunks to the address of the parcel, and to no other."""
-        kept = self._kept.get(want.parcel)
-        if kept is None:
+    def on_chunk_request(self, request: Want) -> None:
+        """Send the requested chunks to the transfer's original destination."""
+        transfer = self._kept.get(request.parcel)
+        if transfer is None:
             return
-        for place in want.places[:WINDOW]:
-            if place < len(kept.parts) and kept.left:
-                self._send_piece(want.parcel, kept, place)
-        kept.was_wanted = True
-        if not kept.left:
-            self.forget(want.parcel)
+        for index in request.places[:WINDOW]:
+            if index < len(transfer.parts) and transfer.sends_left:
+                self._send_chunk(request.parcel, transfer, index)
+        transfer.was_requested = True
+        if not transfer.sends_left:
+            self.forget(request.parcel)
 
-    def _send_piece(self, number: int, kept: SentParcel, place: int) -> None:
-        kept.left -= 1
-        self._send(kept.destination, Piece(number, place, len(kept.parts), kept.parts[place]))
+    def _send_chunk(self, number: int, transfer: OutgoingTransfer, index: int) -> None:
+        transfer.sends_left -= 1
+        self._send(
+            transfer.destination, Piece(number, index, len(transfer.parts), transfer.parts[index])
+        )
 
     def forget(self, number: int) -> None:
-        """Send no more of a parcel."""
-        kept = self._kept.pop(number, None)
-        if kept is not None and not kept.lasts:
+        """Discard the outgoing transfer `number`."""
+        transfer = self._kept.pop(number, None)
+        if transfer is not None and not transfer.lasts:
             del self._passing[number]
-            self._passing_bytes -= sum(map(len, kept.parts))
+            self._passing_bytes -= sum(map(len, transfer.parts))
 
     def is_arriving(self, sender: str) -> bool:
-        """Whether a parcel of this member is on its way."""
-        return any(parcel.sender == sender for parcel in self._arriving.values())
+        """Return whether a transfer from the member `sender` is in progress."""
+        return any(transfer.sender == sender for transfer in self._arriving.values())
 
-    def on_piece(self, piece: Piece, sender: str, source: Address, now: int) -> bytes | None:
-        """Add a chunk to its parcel, and request more; or return the frame, which is complete."""
-        key = (source, piece.parcel)
-        parcel = self._arriving.get(key)
-        if parcel is None:
-            if key in self._done or not 0 <= piece.place < piece.total:
-                return None  # a late copy must not begin the whole parcel again
-            first = min(WINDOW, piece.total)
-            parcel = Arriving(sender, piece.total, [*range(first)], first)
-            self._arriving[key] = parcel
-            self._wait(key, now + self._patience)
+    def on_chunk(self, chunk: Piece, sender: str, source: Address, now: int) -> bytes | None:
+        """Store `chunk` and request more if needed. Return the frame once it is complete."""
+        key = (source, chunk.parcel)
+        transfer = self._arriving.get(key)
+        if transfer is None:
+            if key in self._done or not 0 <= chunk.place < chunk.total:
+                # A late duplicate must not restart a completed transfer.
+                return None
+            first = min(WINDOW, chunk.total)
+            transfer = IncomingTransfer(sender, chunk.total, [*range(first)], first)
+            self._arriving[key] = transfer
+            self._schedule_retry(key, now + self._timeout)
             if len(self._arriving) > MAX_TRANSFERS:
                 self._drop(next(iter(self._arriving)))
-        if piece.total != parcel.total or piece.place >= piece.total or piece.place in parcel.parts:
+        if (
+            chunk.total != transfer.total
+            or chunk.place >= chunk.total
+            or chunk.place in transfer.parts
+        ):
             return None
-        parcel.parts[piece.place] = piece.data
-        parcel.size += len(piece.data)
-        self._arriving_bytes += len(piece.data)
-        while self._arriving_bytes > MAX_ARRIVING_BYTES:
+        transfer.parts[chunk.place] = chunk.data
+        transfer.size += len(chunk.data)
+        self._incoming_bytes += len(chunk.data)
+        while self._incoming_bytes > MAX_INCOMING_BYTES:
             oldest = next((old for old in self._arriving if old != key), key)
             self._drop(oldest)
             if oldest == key:
                 return None
-        parcel.tries, parcel.due = 0, now + self._patience
-        if len(parcel.parts) == parcel.total:
+        transfer.retries, transfer.due = 0, now + self._timeout
+        if len(transfer.parts) == transfer.total:
             self._drop(key)
             self._done[key] = None
             if len(self._done) > MAX_TRANSFERS:
                 self._done.popitem(last=False)
-            return b"".join(parcel.parts[place] for place in range(parcel.total))
-        requested = parcel.requested
-        came = requested.index(piece.place) if piece.place in requested else 0
-        if came >= len(requested) * 3 // 4:
-            self._ask(key, parcel, came)
+            return b"".join(transfer.parts[index] for index in range(transfer.total))
+        requested = transfer.requested
+        position = requested.index(chunk.place) if chunk.place in requested else 0
+        if position >= len(requested) * 3 // 4:
+            self._request_chunks(key, transfer, position)
         return None
 
-    def _wait(self, key: tuple[Address, int], due: int) -> None:
-        self._timers.set(("parcel", *key), due, lambda now: self._retry(key, now))
+    def _schedule_retry(self, key: tuple[Address, int], due: int) -> None:
+        self._timers.set(("transfer", *key), due, lambda now: self._retry(key, now))
 
     def _retry(self, key: tuple[Address, int], now: int) -> None:
-        parcel = self._arriving[key]
-        if now < parcel.due:  # it has gone on
-            self._wait(key, parcel.due)
+        transfer = self._arriving[key]
+        # Each chunk postpones the deadline without moving the timer, so catch up here.
+        if now < transfer.due:
+            self._schedule_retry(key, transfer.due)
             return
-        parcel.tries += 1
-        if parcel.tries > MAX_TRIES:
+        transfer.retries += 1
+        if transfer.retries > MAX_RETRIES:
             self._drop(key)
         else:
-            self._ask(key, parcel, len(parcel.requested))
-            self._wait(key, now + self._patience)
+            self._request_chunks(key, transfer, len(transfer.requested))
+            self._schedule_retry(key, now + self._timeout)
 
-    def _ask(self, key: tuple[Address, int], parcel: Arriving, came: int) -> None:
-        """Request what a parcel needs next."""
-        if wanted := parcel.wanted(came):
-            self._send(Recipient(key[0], parcel.sender), Want(key[1], wanted))
+    def _request_chunks(
+        self, key: tuple[Address, int], transfer: IncomingTransfer, position: int
+    ) -> None:
+        if wanted := transfer.next_request(position):
+            self._send(Recipient(key[0], transfer.sender), Want(key[1], wanted))
 
     def _drop(self, key: tuple[Address, int]) -> None:
-        self._arriving_bytes -= self._arriving.pop(key).size
-        self._timers.stop(("parcel", *key))
+        self._incoming_bytes -= self._arriving.pop(key).size
+        self._timers.stop(("transfer", *key))

@@ -1,14 +1,14 @@
-"""Copies: of two processes with the key of one data directory, one becomes another member.
+"""Detects that two processes run from copies of the same data directory.
 
-A data directory has the key of its member. Where it was copied, as with the disk of a machine that
-was cloned, two processes run with that key. The one that started later is taken for the copy, by
-the rule for names that two members have (`spare_names.py`). It gets a new key, and gives up the
-rights of bounded counters that came with the directory.
+A data directory contains the member's identity key. If it is copied, for example by cloning a VM,
+two processes run with the same key. The process that started later is considered the clone, by the
+same rule as for name conflicts (see `auto_naming.py`). The clone generates a new key and gives up
+the bounded-counter rights that came with the directory.
 
-*Which runs.* Others also name processes that ended a moment ago, so each restart at another address
-looks like a copy at first. And a recorded datagram can be sent again. So the other process is
-called, and only its answer to that call counts. Until it can have come, this member takes no rights
-from its directory.
+A report of another process with the same key is not proof. Other members may report a process that
+has just exited, so every restart at a new address looks like a clone at first, and datagrams can be
+replayed. This member therefore sends the other process a join request, and trusts only a response
+to that request. It does not recover rights from its directory until a response would have arrived.
 """
 
 from __future__ import annotations
@@ -17,83 +17,88 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from .auto_naming import RIVALS_MAX, TELL_AFTER, patience_beside
+from .auto_naming import CONFLICT_REPORT_DELAY_NS, RIVALS_MAX, yield_delay
 from .member import ALIVE, REPLICA_BYTES, Claim, is_copied
 from .members.reconnect import Reconnect
 from .peer_context import Shared
 
-CALLS = 4
-"""The calls to a process that may have our key, within one probe interval: some may get lost."""
+JOIN_ATTEMPTS = 4
+"""Number of join requests sent to a possible clone within one probe interval, to allow for loss."""
 
-SLOWER = 3
-"""How much longer than beside a rival for a name a member waits before it gives way, if it is not
-the later one of two that are not ready. If both gave way, nobody would have the rights."""
+YIELD_DELAY_FACTOR = 3
+"""Multiplier for the yield delays of name conflicts. If both processes gave up the key, the rights
+would be lost, so a longer wait is safer.
+"""
 
 
 class Copies:
-    """Finds out whether another process has our key, and which of the two is the copy."""
+    """Determines whether another process has this member's key, and which process is the clone."""
 
     def __init__(
-        self, shared: Shared, reconnect: Reconnect, begin_anew: Callable[[Claim, int], None]
+        self, shared: Shared, reconnect: Reconnect, on_clone_detected: Callable[[Claim, int], None]
     ) -> None:
-        """`begin_anew` makes this process another member than the one that it is a copy of."""
+        """Create a detector that calls `on_clone_detected` if this process is the clone."""
         self._shared = shared
         self._membership = shared.membership
         self._timers = shared.timers.scope(Copies)
         self._interval = shared.timing.probe_interval
         self._reconnect = reconnect
-        self._begin_anew = begin_anew
-        self._met: dict[bytes, _Met] = {}
-        """The boots with our key, by what names their replica."""
+        self._on_clone_detected = on_clone_detected
+        self._met: dict[bytes, _Candidate] = {}
+        """Other processes seen with this member's key, by replica ID."""
         self.in_doubt_until = 0
-        """When all that were heard of have had the time to answer, and one of us to give way."""
+        """The time by which every candidate will have responded and one process will have
+        yielded.
+        """
 
     def hear_of(self, other: Claim, now: int) -> None:
-        """This process has our key, or had it until a moment ago: ask it."""
-        boot = other.more[:REPLICA_BYTES]
-        if boot not in self._met:
+        """Handle an unconfirmed report that `other` has this member's key, by contacting it."""
+        replica = other.more[:REPLICA_BYTES]
+        if replica not in self._met:
             if len(self._met) >= RIVALS_MAX:
                 self._met.clear()
-            self._met[boot] = _Met(ready=self._shared.readiness.ready)
+            self._met[replica] = _Candidate(ready=self._shared.readiness.ready)
             self.in_doubt_until = now + self._interval
-        if ("copy", boot) not in self._timers:
-            self._ask(other, CALLS, now)
+        if ("copy", replica) not in self._timers:
+            self._contact(other, JOIN_ATTEMPTS, now)
 
-    def _ask(self, other: Claim, times: int, now: int) -> None:
-        """Call it so many times, and not again for a while."""
+    def _contact(self, other: Claim, attempts: int, now: int) -> None:
+        """Send `attempts` join requests to `other`. The timer also suppresses overlapping
+        rounds.
+        """
         me = self._membership.me
-        if times and me.state is ALIVE and other.key == me.key:
+        if attempts and me.state is ALIVE and other.key == me.key:
             self._reconnect.call(other)
-            again = partial(self._ask, other, times - 1)
+            retry = partial(self._contact, other, attempts - 1)
             key = "copy", other.more[:REPLICA_BYTES]
-            self._timers.set(key, now + self._interval // CALLS, again)
+            self._timers.set(key, now + self._interval // JOIN_ATTEMPTS, retry)
 
     def answered(self, other: Claim, now: int) -> None:
-        """This member has answered our call: see whether it has our key."""
+        """Handle a response to a join request, and resolve the conflict if `other` is a clone."""
         me = self._membership.me
         if not is_copied(other, me):
             return
-        boot = other.more[:REPLICA_BYTES]
-        met = self._met.setdefault(boot, _Met(ready=self._shared.readiness.ready))
-        patience = patience_beside(other, me, ready=met.ready)
-        if patience is None or me.state is not ALIVE:  # users are told if it does not give way
-            self._membership.conflicts.add_rival(other.address, now, TELL_AFTER)
+        replica = other.more[:REPLICA_BYTES]
+        candidate = self._met.setdefault(replica, _Candidate(ready=self._shared.readiness.ready))
+        delay = yield_delay(other, me, ready=candidate.ready)
+        # This member keeps the key. Report a conflict if the other process does not yield.
+        if delay is None or me.state is not ALIVE:
+            self._membership.conflicts.add_rival(other.address, now, CONFLICT_REPORT_DELAY_NS)
             return
-        if met.since is None:
-            met.since = now
-        due = met.since + SLOWER * patience
+        if candidate.first_response_at is None:
+            candidate.first_response_at = now
+        due = candidate.first_response_at + YIELD_DELAY_FACTOR * delay
         if now >= due:
-            self._begin_anew(other, now)
+            self._on_clone_detected(other, now)
         else:
             self.in_doubt_until = due + self._interval
-            self._timers.set(("copy", boot), due, partial(self._ask, other, CALLS))
+            self._timers.set(("copy", replica), due, partial(self._contact, other, JOIN_ATTEMPTS))
 
 
 @dataclass(slots=True)
-class _Met:
-    """Another boot with our key."""
+class _Candidate:
+    """Another process that may have this member's key."""
 
     ready: bool
-    """Whether this member was ready when it heard of that one first."""
-    since: int | None = None
-    """When that one answered first."""
+    """Whether this member was ready when it first learned of the process."""
+    first_response_at: int | None = None

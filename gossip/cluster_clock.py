@@ -1,20 +1,21 @@
-"""The time by which entries end: the same at all members, although their clocks differ.
+"""Cluster time: the clock all members use for TTLs, even if their wall clocks differ.
 
-Members ask each other for their clocks, in `Position` messages that are piggybacked on probes and
-acks. If the clocks differ by more than a second, all members follow the median; of two clocks, they
-follow the one that has run evenly for longer. A clock that has done so for ten minutes is *sure*,
-and outweighs those that have not. A clock that a majority contradicts does not count as running
-evenly.
+Members request each other's clock readings in `Position` messages, which are piggybacked on probes
+and acks. If the clocks differ by more than a second, every member follows the median. With two
+clocks, they follow the clock that has been *stable* for longer, that is, has run without a step. A
+clock that has been stable for ten minutes is *trusted*, and takes precedence over untrusted clocks.
+A clock a majority contradicts does not count as stable.
 
-The wall clock can be set at any time, but the uptime cannot, so comparing them reveals a step. The
-member then follows its wall clock, asks the others again, and follows them from the first response.
+The wall clock can be set at any time but the uptime cannot, so comparing the two reveals a step.
+After a step, the member follows its own wall clock, requests new readings, and returns to cluster
+time with the first response. All clocks are stored as offsets from the local uptime.
 
-The time that a member follows only hides expired entries. Dropping one cannot be undone, so it
-needs more: `certain` discounts recent steps, and `confirmed` is the time that the clocks of a
-majority of the expected members have reached. If most clocks are right, one of those clocks is
-right.
+Cluster time only hides expired entries. Deleting an entry is irreversible, so it needs stronger
+evidence: `certain` discounts recent steps, and `confirmed` is the time the clocks of a majority of
+the expected members have reached. If most clocks are correct, that majority includes a correct
+clock.
 
-Nothing here reads a clock by itself: the driver hands in both.
+The driver supplies both the wall clock and the uptime.
 """
 
 from __future__ import annotations
@@ -25,66 +26,76 @@ from typing import NamedTuple
 from .timing import MILLISECOND, SECOND
 
 STEP = SECOND
-"""The least difference that counts: that of two clocks, and of one before and after it was set."""
+"""The smallest significant difference between two clocks, and the smallest detectable step."""
 
 EVEN_FOR = 600 * SECOND
-"""How long a clock runs evenly until it is sure. A clock that is wrong after a start or a sleep is
-put right sooner."""
+"""How long a clock must be stable to be trusted. A clock that is wrong after boot or suspend is
+usually corrected sooner.
+"""
 
 SLEPT = 30 * SECOND
-"""The least time without a look at the clocks that counts as a sleep: a node looks more often."""
+"""A longer gap between two readings indicates a suspend, because a node reads more often."""
 
 ASK_EVERY = EVEN_FOR
-"""The time after which a member is asked again."""
+"""Interval between clock requests to the same member."""
 
-ENOUGH = 8
-"""The members whose clocks suffice, while they all show the same. Where one differs, all are asked:
-so whoever is wrong learns what is right, and does not follow the next best."""
+SUFFICIENT_CLOCKS = 8
+"""Number of other clocks to sample as long as they all agree. If any clock differs, all members are
+sampled, so a member with a wrong clock finds the true median.
+"""
 
-MAX_CHANGES = 64
+MAX_CLOCK_STEPS = 64
 """The maximum number of remembered steps."""
 
-DELAY_MAX = SECOND
-"""The longest round trip of an answer that counts. It may be wrong by half of that."""
+MAX_READING_RTT_NS = SECOND
+"""Maximum round-trip time of a usable reading. The error of a reading is up to half its RTT."""
 
 
 class Clock(NamedTuple):
-    """A wall clock."""
+    """An estimate of a member's wall clock."""
 
-    ahead: int
-    """How far it is ahead of our uptime."""
-    since: int
-    """Since when it runs evenly, by our uptime."""
+    offset: int
+    """The wall-clock time minus the local uptime."""
+    stable_since: int
+    """The local uptime at the clock's last step."""
 
 
 class Reading(NamedTuple):
-    """What one member tells another of its clock, and asks it."""
+    """A clock reading, sent as a request or as a response."""
 
     question: int = 0
-    """A number to be repeated in the answer; 0 where there is no question."""
+    """In a request, an ID the response must echo. Otherwise 0."""
     answer: int = 0
-    """The number of the question that this answers, or 0."""
+    """In a response, the ID of the request. Otherwise 0."""
     wall: int = 0
-    """What the clock shows."""
+    """The sender's wall-clock time."""
     even: int = 0
-    """For how long it has run evenly."""
+    """How long the sender's clock has been stable."""
 
 
-class Change(NamedTuple):
-    """The time was set."""
+class ClockStep(NamedTuple):
+    """A discontinuity in cluster time."""
 
     at: int
-    """By the uptime."""
+    """The uptime at the step."""
     event: int
-    """The first event of this replica after that."""
+    """The counter of this replica's first dot after the step."""
     before: int
-    """How far the time was ahead of the uptime."""
+    """The offset of cluster time before the step."""
     slept: bool
-    """Whether the machine may have slept."""
+    """Whether the host may have been suspended."""
 
 
 class CommonClock:
-    """The time of one member. Call it to read it."""
+    """One member's view of cluster time. Call the object to read the time.
+
+    Args:
+        wall: Returns the wall-clock time.
+        uptime: Reads a clock that cannot be set and that keeps running during suspend. Without it,
+            only the readings of other members reveal a step of the wall clock.
+        next_event: Returns the counter of this replica's next dot.
+        expected: Returns the number of expected members, or None while it is unknown.
+    """
 
     def __init__(
         self,
@@ -93,211 +104,238 @@ class CommonClock:
         next_event: Callable[[], int],
         expected: Callable[[], int | None] = lambda: 1,
     ) -> None:
-        """`uptime` is a clock that nobody sets, and that goes on while the machine sleeps; without
-        one, a wall clock that is set is noticed only by the answers of others. `next_event` gives
-        the number of the next event of this replica. `expected` gives the number of expected
-        members, or None while that is unknown.
-        """
         self._expected = expected
         self._wall = wall
         self._uptime = uptime or wall
         self._next_event = next_event
-        self._began = self._looked = self._since = self._uptime()
-        """When this process started, when the clocks were looked at last, and since when ours runs
-        evenly."""
-        self._own = wall() - self._looked
-        """How far our wall clock is ahead of the uptime."""
-        self._followed: int | None = None
-        """How far the clock that we go by is ahead of our uptime; None when that is our own."""
+        self._started_at = self._last_read_at = self._stable_since = self._uptime()
+        self._own_offset = wall() - self._last_read_at
+        """The offset of the local wall clock."""
+        self._followed_offset: int | None = None
+        """The offset of the remote clock being followed, or None if the local clock is used."""
         self._others: dict[str, Clock] = {}
         self._ask_at: dict[str, int] = {}
         self._agreed = False
-        """Whether `ENOUGH` others show what ours shows."""
+        """Whether at least `SUFFICIENT_CLOCKS` other clocks are known and all match the local
+        clock.
+        """
         self._outvoted = False
-        """Whether a majority of the clocks agree with each other, and not with ours."""
-        self._confirmed: int | None = None
-        """How far the time is at least ahead of the uptime, according to a majority."""
+        """Whether a majority of the clocks agree with each other but not with the local clock."""
+        self._confirmed_offset: int | None = None
+        """The offset a majority of the clocks have reached."""
         self.corrected_at = 0
-        """The uptime at which all local writes had the right expiry."""
-        self.changes: tuple[Change, ...] = ()
+        """The last uptime at which all local writes were known to have the correct expiry time."""
+        self.changes: tuple[ClockStep, ...] = ()
         """The steps of the last ten minutes, and earlier ones that still need corrections."""
         self._slept = False
-        """Whether our clock was sure when it was set ahead. If we go by it, it was wrong before, or
-        time has passed that the uptime lacks: the host of a virtual machine slept."""
+        """Whether the local clock was trusted when it stepped forward. Either it was wrong before,
+        or the uptime missed some time because the host of a virtual machine was suspended.
+        """
 
     def __call__(self) -> int:
-        """The time of day, in nanoseconds since 1970."""
+        """Return cluster time, in nanoseconds since the Unix epoch."""
         uptime, wall = self._uptime(), self._wall()
-        if abs(wall - uptime - self._own) > STEP or uptime - self._looked > SLEPT:
-            uptime, wall = self._look()
-        self._looked, self._own = uptime, wall - uptime
-        return wall if self._followed is None else uptime + self._followed
+        if abs(wall - uptime - self._own_offset) > STEP or uptime - self._last_read_at > SLEPT:
+            uptime, wall = self._detect_step()
+        self._last_read_at, self._own_offset = uptime, wall - uptime
+        return wall if self._followed_offset is None else uptime + self._followed_offset
 
-    def _look(self) -> tuple[int, int]:
-        """Find out whether the wall clock was set; returns the uptime and that."""
+    def _detect_step(self) -> tuple[int, int]:
+        """Check for a wall-clock step or a suspend. Return the uptime and the wall-clock time."""
         before, wall, uptime = self._uptime(), self._wall(), self._uptime()
-        while uptime - before > STEP // 10:  # this process was stopped in between
+        # Retry if the process was descheduled between the readings, which would look like a step.
+        while uptime - before > STEP // 10:
             before, wall, uptime = self._uptime(), self._wall(), self._uptime()
-        own, ahead, slept = self._own, wall - uptime, uptime - self._looked > SLEPT
-        if slept or abs(ahead - own) > STEP:
-            time, was_sure = self._ahead, self.is_sure
-            self._own, self._looked, self._since, self._followed = ahead, uptime, uptime, None
+        own, offset, slept = self._own_offset, wall - uptime, uptime - self._last_read_at > SLEPT
+        if slept or abs(offset - own) > STEP:
+            previous, was_trusted = self._offset, self.is_sure
+            self._own_offset, self._last_read_at, self._stable_since, self._followed_offset = (
+                offset,
+                uptime,
+                uptime,
+                None,
+            )
             self._others, self._ask_at, self._agreed = {}, {}, False
             self._outvoted = False
-            self._confirmed = None if slept else self._confirmed
-            self._slept = was_sure and ahead > own + STEP
-            self._note(time, slept=slept)
+            self._confirmed_offset = None if slept else self._confirmed_offset
+            self._slept = was_trusted and offset > own + STEP
+            self._record_step(previous, slept=slept)
         return uptime, wall
 
     @property
-    def _ahead(self) -> int:
-        """How far the time is ahead of the uptime."""
-        return self._own if self._followed is None else self._followed
+    def _offset(self) -> int:
+        """The offset of cluster time."""
+        return self._own_offset if self._followed_offset is None else self._followed_offset
 
-    def _note(self, before: int, *, slept: bool = False) -> None:
-        """Note that the time was set, if it was."""
-        if slept or abs(self._ahead - before) > STEP:
-            now = self._looked
+    def _record_step(self, before: int, *, slept: bool = False) -> None:
+        """Record a step if the host was suspended or the offset has moved away from `before`."""
+        if slept or abs(self._offset - before) > STEP:
+            now = self._last_read_at
             recent = [c for c in self.changes if now - c.at < EVEN_FOR or c.at > self.corrected_at]
-            self.changes = (*recent[-MAX_CHANGES:], Change(now, self._next_event(), before, slept))
+            self.changes = (
+                *recent[-MAX_CLOCK_STEPS:],
+                ClockStep(now, self._next_event(), before, slept),
+            )
 
-    # What follows for writes that end.
+    # Queries for entry expiry.
 
     @property
     def is_sure(self) -> bool:
-        """Whether a clock that has run evenly for ten minutes shows the same."""
-        return self._is_sure_by((self._own_clock, *self._others.values()))
+        """Whether a trusted clock agrees with cluster time."""
+        return self._is_trusted_by((self._own_clock, *self._others.values()))
 
-    def _is_sure_by(self, clocks: Iterable[Clock]) -> bool:
+    def _is_trusted_by(self, clocks: Iterable[Clock]) -> bool:
         return any(
-            abs(clock.ahead - self._ahead) <= STEP and self._looked - clock.since >= EVEN_FOR
+            abs(clock.offset - self._offset) <= STEP
+            and self._last_read_at - clock.stable_since >= EVEN_FOR
             for clock in clocks
         )
 
     @property
     def _own_clock(self) -> Clock:
-        return Clock(self._own, self._looked if self._outvoted else self._since)
+        return Clock(self._own_offset, self._last_read_at if self._outvoted else self._stable_since)
 
     @property
     def uptime(self) -> int:
-        """The uptime at the latest reading of the time."""
-        return self._looked
+        """The uptime at the most recent reading."""
+        return self._last_read_at
 
     def certain(self) -> int:
-        """Return the time without any step ahead of the last ten minutes, unless the sure clock of
-        another member agrees with the step.
+        """Return cluster time minus any forward steps of the last ten minutes.
+
+        Steps are not subtracted if another member's trusted clock agrees with the current time.
         """
-        now, ahead = self(), self._ahead
-        if not self.changes or self._is_sure_by(self._others.values()):
+        now, offset = self(), self._offset
+        if not self.changes or self._is_trusted_by(self._others.values()):
             return now
-        recent = [each.before for each in self.changes if self._looked - each.at < EVEN_FOR]
-        return now - max(0, ahead - min(recent, default=ahead))
+        recent = [each.before for each in self.changes if self._last_read_at - each.at < EVEN_FOR]
+        return now - max(0, offset - min(recent, default=offset))
 
     def confirmed(self) -> int:
-        """Return a lower bound of the true time, provided that most members' clocks are right.
+        """Return a lower bound on the true time, provided that most members' clocks are correct.
 
-        The result is 0 until the clocks of a majority are known. After that, the uptime carries the
-        bound through partitions.
+        The result is 0 until the clocks of a majority are known. After that, the bound advances
+        with the uptime, even during a partition.
         """
         certain = self.certain()
         self._confirm()
-        if self._confirmed is None:
+        if self._confirmed_offset is None:
             return 0
-        is_same = self._confirmed >= self._ahead - STEP
-        return certain if is_same else min(certain, self._looked + self._confirmed)
+        is_same = self._confirmed_offset >= self._offset - STEP
+        return certain if is_same else min(certain, self._last_read_at + self._confirmed_offset)
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether most of the expected members agree with the time, or all have been asked."""
+        """Whether most expected members agree with cluster time, or all of them have been
+        sampled.
+        """
         expected = self._expected()
         if expected is None:
             return False
-        clocks = [self._own, *(clock.ahead for clock in self._others.values())]
-        agreeing = sum(abs(ahead - self._ahead) <= STEP for ahead in clocks)
+        clocks = [self._own_offset, *(clock.offset for clock in self._others.values())]
+        agreeing = sum(abs(offset - self._offset) <= STEP for offset in clocks)
         return self._agreed or 2 * agreeing > expected or len(clocks) >= expected
 
     def _confirm(self) -> None:
-        """Update the time that a majority of the clocks have reached, if enough are known."""
+        """Update the time a majority of the clocks have reached, if enough are known."""
         expected = self._expected()
         if expected is None:
             return
-        clocks = sorted([self._own, *(c.ahead for c in self._others.values())], reverse=True)
+        clocks = sorted(
+            [self._own_offset, *(c.offset for c in self._others.values())], reverse=True
+        )
         majority = len(clocks) if self._agreed else expected // 2 + 1
         if majority <= len(clocks):
-            self._confirmed = clocks[majority - 1]
+            self._confirmed_offset = clocks[majority - 1]
 
     def correction(self, event: int) -> int:
-        """How far the time of now is ahead of that by which an event of this replica was made."""
-        before = next((each.before for each in self.changes if event < each.event), self._ahead)
-        ahead = self._ahead - before
-        if ahead < 0 and any(each.slept and event < each.event for each in self.changes):
-            return 0  # the uptime itself may have jumped
-        slept = self._slept and self._followed is None and ahead > 0
-        return 0 if slept or abs(ahead) <= STEP else ahead
+        """Return the net clock step since this replica wrote the dot with the counter `event`."""
+        before = next((each.before for each in self.changes if event < each.event), self._offset)
+        offset = self._offset - before
+        if offset < 0 and any(each.slept and event < each.event for each in self.changes):
+            # The uptime itself may have jumped during the suspend.
+            return 0
+        slept = self._slept and self._followed_offset is None and offset > 0
+        return 0 if slept or abs(offset) <= STEP else offset
 
-    # The clocks of others.
+    # Exchanging readings with other members.
 
     def ask(self, name: str) -> Reading | None:
-        """The question to send with a probe of a member; None when its clock is known."""
-        is_one_more = self._agreed and name not in self._others
-        if is_one_more or self._looked < self._ask_at.get(name, 0):
+        """Return a request to piggyback on a probe of `name`, or None if no reading is needed."""
+        is_redundant = self._agreed and name not in self._others
+        if is_redundant or self._last_read_at < self._ask_at.get(name, 0):
             return None
         self()
-        now = self._looked
-        return Reading(now - self._began + 1, 0, now + self._own, now - self._own_clock.since)
+        now = self._last_read_at
+        return Reading(
+            now - self._started_at + 1,
+            0,
+            now + self._own_offset,
+            now - self._own_clock.stable_since,
+        )
 
     def answer(self, question: int) -> Reading:
-        """The answer to a question."""
+        """Return the response to the request with the ID `question`."""
         self()
-        return Reading(0, question, self._looked + self._own, self._looked - self._own_clock.since)
+        return Reading(
+            0,
+            question,
+            self._last_read_at + self._own_offset,
+            self._last_read_at - self._own_clock.stable_since,
+        )
 
     def hear(self, name: str, reading: Reading) -> None:
-        """Take in what a running member says of its clock."""
+        """Process a clock request or response from the running member `name`."""
         self()
-        now, known = self._looked, self._others.get(name)
-        took = now - self._began + 1 - reading.answer
+        now, known = self._last_read_at, self._others.get(name)
+        # A request ID encodes the time at which the request was sent.
+        rtt = now - self._started_at + 1 - reading.answer
         if reading.question:
-            if known is not None and now - reading.even > known.since + STEP:
-                self._ask_at.pop(name, None)  # it was set since
-        elif reading.answer and 0 <= took <= DELAY_MAX:  # an older answer was held up, or is a copy
-            ahead = reading.wall - (now - took // 2)
-            self._others[name] = Clock(ahead, now - reading.even)
+            if known is not None and now - reading.even > known.stable_since + STEP:
+                # The member's clock has stepped since its last response, so sample it again.
+                self._ask_at.pop(name, None)
+        # Ignore slow responses, which were delayed or replayed.
+        elif reading.answer and 0 <= rtt <= MAX_READING_RTT_NS:
+            offset = reading.wall - (now - rtt // 2)
+            self._others[name] = Clock(offset, now - reading.even)
             self._ask_at[name] = now + ASK_EVERY
-            self._choose()
+            self._select_clock()
             self._confirm()
-            if known is not None and now - reading.even < known.since - STEP:
-                # Both of our clocks stood still, with the machine: what was written before has the
-                # right end.
-                self.changes = tuple(each._replace(before=self._ahead) for each in self.changes)
+            if known is not None and now - reading.even < known.stable_since - STEP:
+                # The host was paused, and both local clocks with it. Earlier writes therefore have
+                # the correct expiry time and need no correction.
+                self.changes = tuple(each._replace(before=self._offset) for each in self.changes)
 
     def forget(self, name: str) -> None:
-        """A member does not run any more."""
+        """Discard the clock of the member `name`, which is no longer running."""
         self._ask_at.pop(name, None)
         self._confirm()
-        # A minority keeps the time that it had: its own clocks may be the wrong ones.
+        # A minority keeps its current time, because the remaining clocks may be the wrong ones.
         if self._others.pop(name, None) is not None:
-            self._agreed &= len(self._others) >= ENOUGH
+            self._agreed &= len(self._others) >= SUFFICIENT_CLOCKS
             if 2 * (len(self._others) + 1) > (self._expected() or 0):
-                self._choose()
+                self._select_clock()
 
-    def _choose(self) -> None:
-        """Go by the middle one of the clocks."""
-        before, own = self._ahead, self._own
-        differ = any(abs(clock.ahead - own) > STEP for clock in self._others.values())
-        self._agreed = len(self._others) >= ENOUGH and not differ
-        others = sorted(clock.ahead for clock in self._others.values())
+    def _select_clock(self) -> None:
+        """Follow the median of the trusted clocks, or of all clocks if none is trusted."""
+        before, own = self._offset, self._own_offset
+        differ = any(abs(clock.offset - own) > STEP for clock in self._others.values())
+        self._agreed = len(self._others) >= SUFFICIENT_CLOCKS and not differ
+        others = sorted(clock.offset for clock in self._others.values())
         median = others[len(others) // 2] if others else own
-        against = sum(abs(ahead - median) <= STEP < abs(ahead - own) for ahead in others)
+        against = sum(abs(offset - median) <= STEP < abs(offset - own) for offset in others)
         if 2 * against > len(others) + 1:
             self._outvoted = True
         elif self._outvoted and others and not differ:
-            self._outvoted, self._since = False, self._looked
-        if self._followed is not None or differ:
+            self._outvoted, self._stable_since = False, self._last_read_at
+        if self._followed_offset is not None or differ:
             clocks = [self._own_clock, *self._others.values()]
-            sure = [clock for clock in clocks if self._looked - clock.since >= EVEN_FOR]
-            clocks = sorted(sure or clocks)
+            trusted = [
+                clock for clock in clocks if self._last_read_at - clock.stable_since >= EVEN_FOR
+            ]
+            clocks = sorted(trusted or clocks)
             low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
-            middle = high if high.since < low.since - 100 * MILLISECOND else low
-            is_ours = abs(middle.ahead - own) <= STEP
-            self._followed = None if is_ours else middle.ahead
-            self._note(before)
+            middle = high if high.stable_since < low.stable_since - 100 * MILLISECOND else low
+            is_ours = abs(middle.offset - own) <= STEP
+            self._followed_offset = None if is_ours else middle.offset
+            self._record_step(before)

@@ -1,20 +1,21 @@
-"""Network coordinates (Vivaldi): they estimate the round trips that no member has measured.
+"""Vivaldi network coordinates, which estimate round-trip times (RTTs) without measuring them.
 
-Every member has a place in a space, and the distance of two places is the round trip between them.
-A member that measured a round trip moves a little: away from the other where it took longer than
-the distance, towards it where it took less. So the places settle where they explain the measured
-round trips, and then they also estimate others: between members that never exchanged a datagram.
+Each member has a position in an eight-dimensional space, where distance predicts RTT. After each
+measurement, a member moves slightly: away from the other member if the RTT exceeded the estimate,
+and toward it otherwise. The positions converge until they explain the measured RTTs, and then they
+also predict the RTT between members that have never communicated.
 
-Beside its place in eight dimensions, a coordinate has a *height*, the way from the member to the
-network, which is part of its every round trip; an *adjustment*, the mean error of its latest
-estimates; and an *error*, from which its weight follows: a member with a small error moves less,
-and others move more towards it.
+A coordinate has three more components. The *height* models the member's access link, which adds to
+all of its RTTs. The *adjustment* is the mean residual of its recent estimates. The *error* sets its
+weight: a member with a small error moves less, and other members move more.
 
-The constants are those that Serf (`coordinate/config.go`) has run with for years. References:
-[1] Dabek, Cox, Kaashoek, Morris, "Vivaldi: A Decentralized Network Coordinate System" (2004).
-[2] Ledlie, Gardner, Seltzer, "Network Coordinates in the Wild" (2007).
-[3] Lee, Zhang, Sahu, Saha, "On Suitability of Euclidean Embedding for Host-based Network
-Coordinate Systems" (2010).
+The constants are taken from Serf (`coordinate/config.go`).
+
+References:
+    [1] Dabek, Cox, Kaashoek, Morris, "Vivaldi: A Decentralized Network Coordinate System" (2004).
+    [2] Ledlie, Gardner, Seltzer, "Network Coordinates in the Wild" (2007).
+    [3] Lee, Zhang, Sahu, Saha, "On Suitability of Euclidean Embedding for Host-based Network
+        Coordinate Systems" (2010).
 """
 
 from __future__ import annotations
@@ -28,49 +29,46 @@ from random import Random
 from struct import Struct
 
 DIMENSIONS = 8
-"""The dimensions of a place; [2] finds no gain in accuracy beyond seven."""
+"""Number of Euclidean dimensions. [2] finds no gain in accuracy beyond seven."""
 
-ERROR_MAX = 1.5
-"""The greatest error, and that of a member that has measured nothing yet."""
+MAX_ERROR = 1.5
+"""Maximum error, which is also the initial error."""
 
 CE = 0.25
-"""The most that one round trip changes the error ([1], section 3.4: c_e)."""
+"""Maximum effect of one measurement on the error (c_e in [1], section 3.4)."""
 
 CC = 0.25
-"""The most that one round trip moves the place, as a share of the difference between measurement
-and estimate ([1], 3.4: c_c).
-"""
+"""Maximum movement per measurement, as a fraction of the residual (c_c in [1], section 3.4)."""
 
 ADJUSTMENT_WINDOW = 20
-"""The round trips of which the adjustment is the mean ([3])."""
+"""Number of measurements that are averaged for the adjustment ([3])."""
 
 LATENCY_SAMPLES = 3
-"""The round trips to one member of which the median counts: one late answer moves no place ([2]).
-"""
+"""Size of the per-member median filter, which removes single outliers ([2])."""
 
-HEIGHT_MIN = 10e-6
-"""The least height, in seconds; it has to be positive ([1], 5.4), and small next to real ones."""
+MIN_HEIGHT_SECONDS = 10e-6
+"""Minimum height. It must be positive ([1], section 5.4) and small compared with real heights."""
 
 GRAVITY_RHO = 150.0
-"""The weakness of the pull to the origin, in seconds; it keeps the whole cluster from drifting away
-([2], 5.2: ρ)."""
+"""Inverse strength of the pull toward the origin, in seconds (ρ in [2], section 5.2). The pull
+keeps the whole cluster from drifting.
+"""
 
-ZERO = 1e-6
-"""The least distance of two places, in seconds; closer ones count as one. Chosen by Serf."""
+ZERO_THRESHOLD = 1e-6
+"""Positions closer than this many seconds are considered identical."""
 
-RTT_MAX = 10.0
-"""The longest round trip that counts as a measurement, in seconds; chosen by Serf."""
+MAX_RTT_SECONDS = 10.0
+"""Longer measurements are ignored."""
 
-FAR = 10.0
-"""The greatest distance from the origin, and the greatest height, in seconds: the longest round
-trip."""
+MAX_DISTANCE_SECONDS = 10.0
+"""Maximum height and maximum distance from the origin, equal to the maximum RTT."""
 
 MAX_FILTERED = 8192
-"""The most members whose last round trips are kept: as many as a table can hold."""
+"""Maximum number of members with a median filter, equal to the capacity of the member table."""
 
 _LAYOUT = Struct(f">B{DIMENSIONS}hHhB")
-_UNIT = 1e-6
-_EXPONENT_MAX = 9  # 2**9 µs * 32,767 is more than `FAR`
+_UNIT_SECONDS = 1e-6
+_MAX_EXPONENT = 9  # 2**9 µs * 32,767 is more than `MAX_DISTANCE_SECONDS`
 _ORIGIN = (0.0,) * DIMENSIONS
 
 PACKED_BYTES = _LAYOUT.size
@@ -78,59 +76,60 @@ PACKED_BYTES = _LAYOUT.size
 
 @dataclass(frozen=True, slots=True)
 class Coordinate:
-    """The coordinate of a member, in seconds; only the error is a share."""
+    """A member's network coordinate. All components are in seconds, except the relative `error`."""
 
     place: tuple[float, ...] = _ORIGIN
-    height: float = HEIGHT_MIN
+    height: float = MIN_HEIGHT_SECONDS
     adjustment: float = 0.0
-    error: float = ERROR_MAX
+    error: float = MAX_ERROR
 
     @property
     def sound(self) -> bool:
-        """Whether every part is a number within its bounds."""
+        """Whether every component is a finite number within its bounds."""
         return (
             len(self.place) == DIMENSIONS
-            and dist(self.place, _ORIGIN) <= FAR  # False, too, where a part is not a number
-            and 0 < self.height <= FAR
-            and -FAR <= self.adjustment <= FAR
-            and 0 < self.error <= ERROR_MAX
+            and dist(self.place, _ORIGIN) <= MAX_DISTANCE_SECONDS  # Also false for NaN.
+            and 0 < self.height <= MAX_DISTANCE_SECONDS
+            and -MAX_DISTANCE_SECONDS <= self.adjustment <= MAX_DISTANCE_SECONDS
+            and 0 < self.error <= MAX_ERROR
         )
 
     def packed(self) -> bytes:
-        """The coordinate in bytes: one exponent for all parts, so that a LAN keeps its
-        microseconds, and the longest round trips still fit.
+        """Encode the coordinate as fixed-point numbers with a shared exponent.
+
+        The exponent preserves microseconds on a LAN and still allows the maximum RTT.
         """
-        most = max(*map(abs, self.place), self.height / 2, abs(self.adjustment))
+        largest = max(*map(abs, self.place), self.height / 2, abs(self.adjustment))
         exponent = 0
-        while exponent < _EXPONENT_MAX and most > _UNIT * 2**exponent * 32767:
+        while exponent < _MAX_EXPONENT and largest > _UNIT_SECONDS * 2**exponent * 32767:
             exponent += 1
-        unit = _UNIT * 2**exponent
+        unit = _UNIT_SECONDS * 2**exponent
         return _LAYOUT.pack(
             exponent,
             *(round(part / unit) for part in self.place),
             max(1, round(self.height / unit)),
             round(self.adjustment / unit),
-            max(1, round(self.error / ERROR_MAX * 255)),
+            max(1, round(self.error / MAX_ERROR * 255)),
         )
 
     @classmethod
     def unpacked(cls, data: bytes) -> Coordinate:
-        """The coordinate behind these bytes, which is sound; `ValueError` when it is not."""
+        """Decode the output of `packed`. Raise `ValueError` if it is malformed or out of bounds."""
         if len(data) != PACKED_BYTES:
             raise ValueError
         exponent, *place, height, adjustment, error = _LAYOUT.unpack(data)
-        if exponent > _EXPONENT_MAX:
+        if exponent > _MAX_EXPONENT:
             raise ValueError
-        unit = _UNIT * 2**exponent
+        unit = _UNIT_SECONDS * 2**exponent
         parts = tuple([part * unit for part in place])
-        found = cls(parts, height * unit, adjustment * unit, error / 255 * ERROR_MAX)
-        if not found.sound:
+        coordinate = cls(parts, height * unit, adjustment * unit, error / 255 * MAX_ERROR)
+        if not coordinate.sound:
             raise ValueError
-        return found
+        return coordinate
 
 
 def distance(a: Coordinate, b: Coordinate) -> float:
-    """The round trip between two places, in seconds, as far as the coordinates tell."""
+    """Return the estimated RTT between two coordinates, in seconds."""
     raw = dist(a.place, b.place) + (a.height + b.height)
     adjusted = raw + (a.adjustment + b.adjustment)
     return adjusted if adjusted > 0 else raw
@@ -138,81 +137,87 @@ def distance(a: Coordinate, b: Coordinate) -> float:
 
 @dataclass(slots=True)
 class Vivaldi:
-    """The coordinate of this member, and the rules by which it moves."""
+    """Maintains this member's coordinate."""
 
     random: Random
-    """Draws the direction in which to move away from a member in the same place."""
+    """Chooses the direction in which to move away from a member at the same position."""
 
     coordinate: Coordinate = field(default_factory=Coordinate)
     ignored: int = 0
-    """The number of impossible measurements, and of moves that led out of bounds."""
+    """Number of invalid measurements, plus updates that left the bounds."""
 
     others: dict[str, Coordinate] = field(default_factory=dict)
-    """The last coordinate of each running member."""
+    """The latest coordinate of each running member."""
 
     _latest: dict[str, tuple[float, ...]] = field(default_factory=dict)
-    _misses: deque[float] = field(
+    _residuals: deque[float] = field(
         default_factory=lambda: deque([0.0] * ADJUSTMENT_WINDOW, ADJUSTMENT_WINDOW)
     )
 
     def update(self, other: Coordinate, rtt_seconds: float, name: str) -> None:
-        """Move by a round trip that was measured to a member with this name and coordinate."""
-        if not (isfinite(rtt_seconds) and 0 <= rtt_seconds <= RTT_MAX and other.sound):
+        """Update the coordinate with an RTT measured to the member `name`, located at `other`."""
+        if not (isfinite(rtt_seconds) and 0 <= rtt_seconds <= MAX_RTT_SECONDS and other.sound):
             self.ignored += 1
             return
-        moved = self._moved(other, max(ZERO, self._filtered(name, rtt_seconds)))
+        moved = self._next_coordinate(
+            other, max(ZERO_THRESHOLD, self._median_rtt(name, rtt_seconds))
+        )
         if not moved.sound:
             self.ignored += 1
             moved = Coordinate()
         self.coordinate = moved
 
     def estimate(self, name: str) -> float | None:
-        """The round trip between this member and another in seconds, as coordinates tell."""
+        """Return the estimated RTT to `name` in seconds, or None if its coordinate is unknown."""
         other = self.others.get(name)
         return None if other is None else distance(self.coordinate, other)
 
     def forget(self, name: str) -> None:
-        """Drop the coordinate of a member, and the round trips to it."""
+        """Discard the coordinate and the RTT samples of the member `name`."""
         self.others.pop(name, None)
         self._latest.pop(name, None)
 
-    def _filtered(self, name: str, rtt: float) -> float:
+    def _median_rtt(self, name: str, rtt: float) -> float:
         samples = self._latest[name] = (*self._latest.get(name, ()), rtt)[-LATENCY_SAMPLES:]
         if len(self._latest) > MAX_FILTERED:
             del self._latest[next(iter(self._latest))]
         return sorted(samples)[len(samples) // 2]
 
-    def _moved(self, other: Coordinate, rtt: float) -> Coordinate:
-        """Where the spring between the two moves us ([1], figure 3), gravity after it, and what
-        estimates miss by then.
-        """
+    def _next_coordinate(self, other: Coordinate, rtt: float) -> Coordinate:
+        """Apply the spring force ([1], figure 3), then gravity, then update the adjustment."""
         me = self.coordinate
         expected = distance(me, other)
         weight = me.error / (me.error + other.error)
         error = me.error + CE * weight * (abs(expected - rtt) / rtt - me.error)
         force = CC * weight * (rtt - expected)
-        away, apart = self._away(me.place, other.place)
+        direction, separation = self._direction(me.place, other.place)
         height = me.height
-        if apart > ZERO:
-            height = max(HEIGHT_MIN, height + force * (height + other.height) / apart)
-        step = force / dist(away, _ORIGIN)
-        place = [part + step * way for part, way in zip(me.place, away, strict=True)]
-        out = dist(place, _ORIGIN)
-        pull = max(0.0, 1 - out / GRAVITY_RHO**2)  # a force of (out / ρ)², along the way there
+        if separation > ZERO_THRESHOLD:
+            height = max(MIN_HEIGHT_SECONDS, height + force * (height + other.height) / separation)
+        step = force / dist(direction, _ORIGIN)
+        place = [
+            part + step * component for part, component in zip(me.place, direction, strict=True)
+        ]
+        radius = dist(place, _ORIGIN)
+        # Gravity is a force of (radius / ρ)² toward the origin.
+        pull = max(0.0, 1 - radius / GRAVITY_RHO**2)
         place = [part * pull for part in place]
-        # Half of what is missed, for the other has an adjustment too; the old one does not count.
-        self._misses.append(rtt - dist(place, other.place) - height - other.height)
-        adjustment = sum(self._misses) / (2 * ADJUSTMENT_WINDOW)
+        # The residual excludes the previous adjustments. Each of the two members corrects half.
+        self._residuals.append(rtt - dist(place, other.place) - height - other.height)
+        adjustment = sum(self._residuals) / (2 * ADJUSTMENT_WINDOW)
         return Coordinate(
-            tuple(place), height, max(-FAR, min(FAR, adjustment)), max(ZERO, min(ERROR_MAX, error))
+            tuple(place),
+            height,
+            max(-MAX_DISTANCE_SECONDS, min(MAX_DISTANCE_SECONDS, adjustment)),
+            max(ZERO_THRESHOLD, min(MAX_ERROR, error)),
         )
 
-    def _away(
+    def _direction(
         self, mine: tuple[float, ...], theirs: tuple[float, ...]
     ) -> tuple[Sequence[float], float]:
-        """Which way leads away from there, and how far apart the two are."""
-        apart = dist(mine, theirs)
-        if apart > ZERO:
-            return list(map(sub, mine, theirs)), apart
-        chance = [self.random.random() - 0.5 for _ in range(DIMENSIONS)]
-        return chance if any(chance) else [1.0, *_ORIGIN[1:]], 0.0
+        """Return a vector pointing from `theirs` to `mine`, and the distance between them."""
+        separation = dist(mine, theirs)
+        if separation > ZERO_THRESHOLD:
+            return list(map(sub, mine, theirs)), separation
+        random_direction = [self.random.random() - 0.5 for _ in range(DIMENSIONS)]
+        return random_direction if any(random_direction) else [1.0, *_ORIGIN[1:]], 0.0

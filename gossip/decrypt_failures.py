@@ -1,4 +1,7 @@
-"""Who sends datagrams that do not open: with another secret, of other programs, or damaged."""
+"""Counts the datagrams from each host that fail to decrypt.
+
+The usual causes are a different cluster secret, traffic from other programs, and corruption.
+"""
 
 from __future__ import annotations
 
@@ -8,28 +11,29 @@ from typing import NamedTuple
 from .member import Address
 
 SOURCES_MAX = 64
-"""The most hosts that are counted one by one. Any host can make up the addresses of others, so the
-one that was silent longest is forgotten."""
+"""Maximum number of tracked hosts. Source addresses can be spoofed, so the table evicts the least
+recently seen host.
+"""
 
 
 class Source(NamedTuple):
-    """A host that sends what does not open."""
+    """A host whose datagrams fail to decrypt."""
 
     address: Address
-    """Where the last datagram came from: each start of a process may have another port."""
+    """The source of the latest datagram. The port can change when the sender restarts."""
     datagrams: int
     last: int
-    """The time of the last one, in nanoseconds."""
+    """The arrival time of the latest datagram, in nanoseconds."""
 
 
-class Unopened:
-    """Counts datagrams that do not open, for each host."""
+class DecryptFailures:
+    """A bounded table of decryption failures by host."""
 
     def __init__(self) -> None:
         self._sources: OrderedDict[str, Source] = OrderedDict()
 
     def count(self, source: Address, now: int) -> None:
-        """A datagram came that does not open."""
+        """Record a datagram from `source` that failed to decrypt."""
         known = self._sources.pop(source.host, None)
         before = 0 if known is None else known.datagrams
         self._sources[source.host] = Source(source, before + 1, now)
@@ -37,5 +41,5 @@ class Unopened:
             self._sources.popitem(last=False)
 
     def sources(self) -> list[Source]:
-        """The hosts, the latest first."""
+        """Return the tracked hosts, most recent first."""
         return [*reversed(self._sources.values())]

@@ -1,7 +1,7 @@
-"""Dispatch of messages: each goes to the protocol machine that handles it.
+"""Routes each incoming message to the protocol component that handles it.
 
-Probes are answered here, because an answer carries the hashes of this member's data and member
-table, as a probe does: so any two members that exchange datagrams notice whether they differ.
+Probes are answered here rather than in the prober, because probes and acks both carry hashes of the
+sender's data and member table. Comparing these hashes is what triggers anti-entropy.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from .auto_naming import TELL_AFTER, SpareNames
+from .auto_naming import CONFLICT_REPORT_DELAY_NS, AutoNamer
 from .clone_detection import Copies
 from .cluster_clock import CommonClock, Reading
 from .coordination.quota_borrowing import Shares
@@ -26,7 +26,7 @@ from .peer_context import Shared
 from .probing.coordinate_client import CoordinateClient
 from .probing.prober import Prober
 from .rate_limit import RateLimiter
-from .readiness import Admissions
+from .readiness import ReadinessCheck
 from .replication.push_pull import Replication
 from .wire.claims import encode_claim
 from .wire.envelope import Dropped
@@ -69,22 +69,33 @@ from .wire.messages import (
 )
 from .wire.user_messages import UserMessage
 
-_UNDISPUTED = (ALIVE, LEFT)
-"""States of a sender that is not told what is believed of it: there is nothing to refute."""
+_UNDISPUTED_STATES = (ALIVE, LEFT)
+"""A sender in one of these states has nothing to refute."""
 
-_COSTLY = frozenset({AdmissionRequest, BaselineWanted, Join, Buckets, ProbeRequest, TagsWanted})
-"""The messages whose answer is larger than they are: a rate limit holds for each sender."""
+_RATE_LIMITED = frozenset(
+    {AdmissionRequest, BaselineWanted, Join, Buckets, ProbeRequest, TagsWanted}
+)
+"""Requests whose response is larger than the request. They are rate-limited per sender."""
 
-_CONTEXTS = frozenset({Admission, Pull, Compared, Section, Delta})
-"""The messages whose last field has a causal context, which may stand on a baseline."""
+_HAS_CONTEXT = frozenset({Admission, Pull, Compared, Section, Delta})
+"""Messages whose last field contains a causal context, which may be relative to a baseline."""
 
-INTRODUCING_MAX = MAX_MEMBERS
-"""The most unknown senders that are answered in a gossip interval: a process with the secret can
-use a million names in one."""
+MAX_INTRODUCTIONS = MAX_MEMBERS
+"""Maximum number of unknown senders to respond to per gossip interval. A process that has the
+secret could use a million names in that time.
+"""
 
 
 class Dispatcher:
-    """Hands the messages of datagrams to the machines."""
+    """Routes decoded messages to the components.
+
+    Args:
+        on_user_message: Receives each user message with its sender, the sender's epoch and the
+            current time.
+        high_water_marks: Returns a frame about recent user events to piggyback on an ack. It
+            usually returns None.
+        drops: Counts dropped messages by reason.
+    """
 
     def __init__(
         self,
@@ -93,26 +104,22 @@ class Dispatcher:
         replication: Replication,
         anti_entropy: AntiEntropy,
         reconnect: Reconnect,
-        roaming: Roaming,
+        address_discovery: Roaming,
         coordinates: CoordinateClient,
         tags: TagSync,
         prober: Prober,
         leave: Leave,
-        admissions: Admissions,
+        readiness_check: ReadinessCheck,
         quotas: Quotas,
         shares: Shares,
-        spare_names: SpareNames | None,
-        copies: Copies,
-        users: Callable[[UserMessage, str, int, int], None],
-        latest: Callable[[], bytes | None],
+        auto_namer: AutoNamer | None,
+        clone_detector: Copies,
+        on_user_message: Callable[[UserMessage, str, int, int], None],
+        high_water_marks: Callable[[], bytes | None],
         drops: Counter[str],
         clock: CommonClock,
         keys: Keys,
     ) -> None:
-        """`users` takes what is for users, with its sender, the sender's boot, and the time;
-        `latest` gives what an answer is to tell of users' events, or mostly nothing; `drops` counts
-        what is not taken in, by reason.
-        """
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Dispatcher)
@@ -120,143 +127,154 @@ class Dispatcher:
         self._replication = replication
         self._anti_entropy = anti_entropy
         self._reconnect = reconnect
-        self._roaming = roaming
+        self._address_discovery = address_discovery
         self._coordinates = coordinates
         self._tags = tags
         self._prober = prober
-        self._chunks = shared.outbox.chunks
+        self._chunker = shared.outbox.chunks
         self._leave = leave
-        self._admissions = admissions
+        self._readiness_check = readiness_check
         self._quotas = quotas
         self._shares = shares
-        self._users = users
-        self._latest = latest
-        self._spare_names = spare_names
-        self._copies = copies
+        self._on_user_message = on_user_message
+        self._high_water_marks = high_water_marks
+        self._auto_namer = auto_namer
+        self._clone_detector = clone_detector
         self._drops = drops
         self._rate_limiter = RateLimiter()
-        self._epoch = 0  # of the sender of what is being taken in
-        self._introducing = 0
+        self._epoch = 0
+        """The sender's epoch for the message being handled."""
+        self._pending_introductions = 0
         self._clock = clock
         self._keys = keys
-        self._asked = "", 0
-        """The last member that asked for our clock, and its question."""
+        self._clock_request = "", 0
+        """The sender and the ID of the latest clock request, to be answered with the next ack."""
 
-    # Received.
-
-    def take(self, datagram: Opened, back: Recipient, now: int) -> None:
-        """Handle the messages of one datagram, which is answered `back` to its sender."""
+    def dispatch(self, datagram: Opened, reply_to: Recipient, now: int) -> None:
+        """Handle the messages of one datagram. Raise `Dropped` to reject the rest of it."""
         sender, epoch, _, messages, ignored = datagram
         if ignored:
             self._drops.update(ignored)
         if sender == self._membership.me.name:
-            self._on_namesake(datagram, back, now)
+            self._on_own_name(datagram, reply_to, now)
             raise Dropped("own name")
         self._epoch = epoch
         for message in messages:
-            if type(message) in _COSTLY:
-                self._limit(sender, now)
+            if type(message) in _RATE_LIMITED:
+                self._enforce_rate_limit(sender, now)
         for message in messages:
-            if type(message) is Probe:  # an idle cluster sends little else than these two
-                self._on_probe(message, back, now)
+            # Fast path: an idle cluster sends almost nothing but probes and acks.
+            if type(message) is Probe:
+                self._on_probe(message, reply_to, now)
             elif type(message) is Ack:
-                self._on_ack(message, back, now)
+                self._on_ack(message, reply_to, now)
             else:
-                self._handle(message, back, now)
+                self._handle(message, reply_to, now)
         known = self._membership.get(sender)
-        if known is None or known.epoch != epoch or known.state not in _UNDISPUTED:
-            self._introduce(known, back, epoch, now)
+        if known is None or known.epoch != epoch or known.state not in _UNDISPUTED_STATES:
+            self._introduce(known, reply_to, epoch, now)
 
-    def _on_namesake(self, datagram: Opened, back: Recipient, now: int) -> None:
-        """A sender has our name: this process itself, if it was told to call its own address, or
-        another one.
+    def _on_own_name(self, datagram: Opened, reply_to: Recipient, now: int) -> None:
+        """Handle a datagram whose sender has this member's name.
+
+        The sender is a conflicting member, a clone, or this process itself if its own address is
+        among the seeds.
         """
         _, epoch, _, messages, _ = datagram
-        source, me = back.address, self._membership.me
-        rival = next(introductions(datagram), None)
+        source, me = reply_to.address, self._membership.me
+        rival = next(sender_claims(datagram), None)
         other_key = rival is not None and rival.key != me.key
         has_our_key = rival is not None and is_copied(rival, me)
         if epoch == me.epoch and not (other_key or has_our_key):
             return
-        patience = 0
-        calls = [message.call for message in messages if isinstance(message, Table)]
-        has_answered = any(map(self._reconnect.has_called, calls))
-        if has_answered and back.key:
-            self._reconnect.introduce(back)  # so that it learns of us too
+        report_delay = 0
+        request_ids = [message.call for message in messages if isinstance(message, Table)]
+        is_response = any(map(self._reconnect.has_called, request_ids))
+        if is_response and reply_to.key:
+            # Let the other process detect the conflict too.
+            self._reconnect.introduce(reply_to)
         if rival is not None and has_our_key:
-            patience = TELL_AFTER  # by then, one of us has another key
-            if has_answered:
-                self._copies.answered(rival, now)
+            # Delay the report: by then the clone should have a new key.
+            report_delay = CONFLICT_REPORT_DELAY_NS
+            if is_response:
+                self._clone_detector.answered(rival, now)
             else:
-                self._copies.hear_of(rival, now)
+                self._clone_detector.hear_of(rival, now)
         elif rival is not None and other_key:
-            if self._spare_names is not None and self._spare_names.meet(rival, source, now):
+            if self._auto_namer is not None and self._auto_namer.on_conflict_confirmed(
+                rival, source, now
+            ):
                 return
             if rival.epoch < me.epoch:
-                self._admissions.on_namesake(source, now)
-        self._membership.conflicts.add_rival(source, now, patience)
+                self._readiness_check.on_name_conflict(source, now)
+        self._membership.conflicts.add_rival(source, now, report_delay)
         for message in messages:
             if isinstance(message, Join):
-                # It may know nobody else, and would call for ever without learning why.
-                self._outbox.send_table(back, [me], 1, message.call)
+                # This may be the sender's only seed. Without a response it would retry forever and
+                # never learn of the conflict.
+                self._outbox.send_table(reply_to, [me], 1, message.call)
 
-    def _limit(self, sender: str, now: int) -> None:
+    def _enforce_rate_limit(self, sender: str, now: int) -> None:
         if not self._rate_limiter.allow(sender, now):
             raise Dropped("rate")
 
-    def _introduce(self, known: Claim | None, back: Recipient, epoch: int, now: int) -> None:
-        """Answer a sender that is unknown, or that is believed suspect or gone: it learns what is
-        believed of it, and can refute.
+    def _introduce(self, known: Claim | None, reply_to: Recipient, epoch: int, now: int) -> None:
+        """Respond to a sender that is unknown, has restarted, or is considered suspect or failed.
+
+        An unknown or restarted sender gets a join request. An accused sender gets the current claim
+        about it, so it can refute.
         """
-        key = ("introduce", back.name)
+        key = ("introduce", reply_to.name)
         if key in self._timers or self._membership.me.state is LEFT:
             return
-        if self._introducing >= INTRODUCING_MAX:
+        if self._pending_introductions >= MAX_INTRODUCTIONS:
             return
         newer = known is not None and known.epoch < epoch
-        pause = self._timing.probe_interval if newer else self._timing.gossip_interval
-        self._introducing += 1
-        self._timers.set(key, now + pause, self._introduced)
+        interval = self._timing.probe_interval if newer else self._timing.gossip_interval
+        self._pending_introductions += 1
+        self._timers.set(key, now + interval, self._on_introduction_expired)
         if known is not None and known.epoch == epoch:
-            self._roaming.tell(back, known)
+            self._address_discovery.tell(reply_to, known)
         elif known is None or newer:
-            self._reconnect.call(back)
+            self._reconnect.call(reply_to)
 
-    def call_back(self, sender: Recipient, now: int) -> None:
-        """Answer a member that knows this one by a former name: it hears of the present one."""
+    def on_previous_name(self, sender: Recipient, now: int) -> None:
+        """Announce this member's current name to a `sender` that used a previous name."""
         self._introduce(None, sender, 0, now)
 
-    def _introduced(self, _: int) -> None:
-        self._introducing -= 1
+    def _on_introduction_expired(self, _: int) -> None:
+        self._pending_introductions -= 1
 
-    def _waits(self, message: Message, back: Recipient, now: int) -> bool:
-        """Whether a message stands on a baseline that has to be asked for."""
-        known, epoch = self._membership.get(back.name), self._epoch
+    def _defer_for_baseline(self, message: Message, reply_to: Recipient, now: int) -> bool:
+        """Defer `message` if its baseline has to be fetched first. Return whether it was
+        deferred.
+        """
+        known, epoch = self._membership.get(reply_to.name), self._epoch
 
         def handle(now: int) -> None:
             self._epoch = epoch
-            self._handle(message, back, now)
+            self._handle(message, reply_to, now)
 
         data: bytes = message[-1]  # type: ignore[assignment]
         return self._replication.baselines.holds_back(data, known, handle, now)
 
-    def _handle(self, message: Message, back: Recipient, now: int) -> None:
-        if type(message) in _CONTEXTS and self._waits(message, back, now):
+    def _handle(self, message: Message, reply_to: Recipient, now: int) -> None:
+        if type(message) in _HAS_CONTEXT and self._defer_for_baseline(message, reply_to, now):
             return
-        source, sender, _ = back
+        source, sender, _ = reply_to
         match message:
             case Piece():
-                frame = self._chunks.on_piece(message, sender, source, now)
+                frame = self._chunker.on_chunk(message, sender, source, now)
                 if frame is not None:
-                    self._on_parcel(frame, back, now)
+                    self._on_reassembled(frame, reply_to, now)
             case Position():
                 self._coordinates.on_position(message, sender)
                 known = self._membership.get(sender)
                 if known is not None and known.state.running and known.epoch == self._epoch:
                     self._clock.hear(sender, Reading(*message[1:]))
-                self._asked = sender, message.question
+                self._clock_request = sender, message.question
             case ProbeRequest():
-                self._prober.relay(message, back, now)
+                self._prober.relay(message, reply_to, now)
             case Nack():
                 self._prober.on_nack(message, sender, now)
             case Claims():
@@ -264,46 +282,47 @@ class Dispatcher:
                 for claim in message.claims:
                     self._membership.apply(claim, now)
             case Table():
-                was_called = self._reconnect.has_called(message.call)
+                is_response = self._reconnect.has_called(message.call)
                 self._reconnect.answered(message.call, sender, now)
                 self._drops.update(message.ignored)
                 for claim in message.claims:
                     self._membership.apply(claim, now, hearsay=claim.name != sender)
                 known = self._membership.get(sender)
-                if was_called and known is not None and known.epoch == self._epoch:
-                    self._copies.answered(known, now)
-                if was_called and back.key:
-                    self._reconnect.introduce(back)
+                if is_response and known is not None and known.epoch == self._epoch:
+                    self._clone_detector.answered(known, now)
+                if is_response and reply_to.key:
+                    self._reconnect.introduce(reply_to)
             case Join():
-                former = self._membership.get(sender)
+                previous = self._membership.get(sender)
                 self._membership.apply(message.claim, now)
-                if back.key:  # nobody can repeat it, so the member runs
+                # A session datagram cannot be replayed, so it proves the sender is alive.
+                if reply_to.key:
                     self._membership.rtt.latest[sender] = now
-                if former is not None and _is_elsewhere(message.claim, former):
-                    # Perhaps both run, and one of them is a copy: let each hear of the other.
-                    self._prober.challenge(message.claim, former, now)
-                # An address that is not in the claim gets an answer of one datagram: a replayed
-                # `Join` must not aim a large one at a third party.
+                if previous is not None and _has_moved(message.claim, previous):
+                    # Both processes may be running, one as a clone. Notify each of the other.
+                    self._prober.challenge(message.claim, previous, now)
+                # Send only one datagram to an address that is not in the claim, so a replayed
+                # `Join` cannot direct a large response at a third party.
                 whole = message.claim.is_at(source)
-                self._anti_entropy.send_table(back, message.call, whole=whole)
+                self._anti_entropy.send_table(reply_to, message.call, whole=whole)
             case Buckets():
                 known = self._membership.get(sender)
                 whole = known is not None and known.is_at(source)
-                self._anti_entropy.send_difference(message, back, whole=whole)
+                self._anti_entropy.send_difference(message, reply_to, whole=whole)
             case Seen():
-                self._roaming.seen(Address(message.host, message.port), sender, now)
+                self._address_discovery.seen(Address(message.host, message.port), sender, now)
             case AdmissionRequest():
-                self._admissions.on_request(message, back, self._epoch)
+                self._readiness_check.on_request(message, reply_to, self._epoch)
             case Admission():
-                self._admissions.on_admission(message, sender, self._epoch, now)
+                self._readiness_check.on_admission(message, sender, self._epoch, now)
             case TagsWanted():
                 self._tags.on_tags_wanted(message, sender)
             case TagsOf():
                 self._membership.learn_tags(message.name, message.tags)
             case Pull():
                 known = self._membership.get(sender)
-                # The answer goes to the member's own address: a replayed `Pull` must not aim it at
-                # a third party.
+                # The response goes to the advertised address, so a replayed `Pull` cannot
+                # direct it at a third party.
                 if known is None or known.epoch != self._epoch:
                     return
                 if not self._replication.on_pull(message, known, now):
@@ -320,31 +339,34 @@ class Dispatcher:
                 self._replication.comparisons.on_section(message, sender, now)
             case BaselineWanted():
                 known = self._membership.get(sender)
-                if known is not None:  # the answer goes to its own address, as that to `Pull`
+                # As for `Pull`, the response goes to the advertised address.
+                if known is not None:
                     self._replication.baselines.on_wanted(message, known)
             case BaselineOf():
                 self._replication.baselines.on_baseline(message, sender, now)
             case QuotasWanted() | QuotasOf() | ShareWanted() | ShareOf():
-                self._on_limits(message, sender, now)
+                self._on_quota_message(message, sender, now)
             case Delta():
                 self._replication.on_delta(message, sender, self._epoch, now)
             case Want():
-                self._chunks.on_want(message)
-            case KeyringOf() | SecretOf() if not back.key:
-                raise Dropped("unpaired")  # whoever has the secret could have sealed it
+                self._chunker.on_chunk_request(message)
+            case KeyringOf() | SecretOf() if not reply_to.key:
+                # Outside a session, anyone with the cluster secret could have forged the message.
+                raise Dropped("unpaired")
             case KeyringOf():
-                self._keys.on_keyring(message, back, now)
+                self._keys.on_keyring(message, reply_to, now)
             case SecretOf():
-                self._keys.on_secret(message, back)
+                self._keys.on_secret(message, reply_to)
             case Probe() | Ack():
-                raise Dropped("malformed")  # in a parcel: `take` has those of datagrams
+                # `dispatch` handles probes and acks, so this message arrived in chunks.
+                raise Dropped("malformed")
             case _:
-                self._users(message, sender, self._epoch, now)
+                self._on_user_message(message, sender, self._epoch, now)
 
-    def _on_limits(
+    def _on_quota_message(
         self, message: QuotasWanted | QuotasOf | ShareWanted | ShareOf, sender: str, now: int
     ) -> None:
-        """Handle what members ask and tell each other of exact limits."""
+        """Handle a request or response of the exact rate limit protocol."""
         known = self._membership.get(sender)
         if known is None or known.epoch != self._epoch:
             return
@@ -358,71 +380,78 @@ class Dispatcher:
             case ShareOf():
                 self._shares.on_share(message, known, now)
 
-    def _on_parcel(self, frame: bytes, back: Recipient, now: int) -> None:
-        """Handle a frame that came in chunks."""
+    def _on_reassembled(self, frame: bytes, reply_to: Recipient, now: int) -> None:
+        """Handle a frame that was reassembled from chunks."""
         message = decode_parcel(frame)
         if isinstance(message, Piece | Want):
             raise Dropped("malformed")
-        if type(message) in _COSTLY:
-            self._limit(back.name, now)
-        self._handle(self._keys.believed(message, back.name, self._epoch), back, now)
+        if type(message) in _RATE_LIMITED:
+            self._enforce_rate_limit(reply_to.name, now)
+        self._handle(self._keys.filter_claims(message, reply_to.name, self._epoch), reply_to, now)
 
-    def _on_probe(self, probe: Probe, back: Recipient, now: int) -> None:
-        sequence, target, data, table, turn = probe
-        me, name = self._membership.me, back.name
+    def _on_probe(self, probe: Probe, reply_to: Recipient, now: int) -> None:
+        sequence, target, data, table, probe_round = probe
+        me, name = self._membership.me, reply_to.name
         if target != me.name:
             self._drops["not for us"] += 1
-            if back.key:  # it means us, by a former name
-                self.call_back(back, now)
+            # The session proves the probe was meant for this member, under a previous name.
+            if reply_to.key:
+                self.on_previous_name(reply_to, now)
             return
-        self._prober.probe_order.catch_up(turn)
-        mine = self._replication.hash()
-        before: list[bytes] = []
+        self._prober.probe_order.catch_up(probe_round)
+        own_hash = self._replication.hash()
+        piggyback: list[bytes] = []
         position = self._coordinates.piggyback(name)
-        if self._asked[1] and self._asked[0] == name:
-            position = self._coordinates.with_clock(self._clock.answer(self._asked[1]))
-            self._asked = "", 0
-        if position is not None:  # before the `Ack`, which measures the round trip
-            before.append(position)
-        latest = self._latest()
-        if latest is not None:
-            before.append(latest)
-        if me.state is LEFT:  # also before it: so another leaving member does not count this `Ack`
-            before.append(encode_claims([encode_claim(me)]))
-        self._outbox.send_message(back, new_ack((sequence, mine, self._membership.digest)), *before)
-        self._compare_digests(back, data, table, mine, now)
+        if self._clock_request[1] and self._clock_request[0] == name:
+            position = self._coordinates.with_clock(self._clock.answer(self._clock_request[1]))
+            self._clock_request = "", 0
+        # The coordinate must precede the ack, which completes the RTT measurement.
+        if position is not None:
+            piggyback.append(position)
+        high_water_marks = self._high_water_marks()
+        if high_water_marks is not None:
+            piggyback.append(high_water_marks)
+        # The claim must precede the ack too, so that another leaving member does not count this
+        # member as one that stays.
+        if me.state is LEFT:
+            piggyback.append(encode_claims([encode_claim(me)]))
+        self._outbox.send_message(
+            reply_to, new_ack((sequence, own_hash, self._membership.digest)), *piggyback
+        )
+        self._compare_digests(reply_to, data, table, own_hash, now)
 
-    def _on_ack(self, ack: Ack, back: Recipient, now: int) -> None:
+    def _on_ack(self, ack: Ack, reply_to: Recipient, now: int) -> None:
         sequence, data, table = ack
-        mine = self._replication.hash()
-        asked_by = self._prober.on_ack(sequence, back.name, self._epoch, now)
-        if asked_by is not None:
-            origin, its_sequence = asked_by
-            self._outbox.send_message(origin, Ack(its_sequence, mine, self._membership.digest))
-        self._compare_digests(back, data, table, mine, now)
+        own_hash = self._replication.hash()
+        relayed_for = self._prober.on_ack(sequence, reply_to.name, self._epoch, now)
+        if relayed_for is not None:
+            origin, origin_sequence = relayed_for
+            self._outbox.send_message(
+                origin, Ack(origin_sequence, own_hash, self._membership.digest)
+            )
+        self._compare_digests(reply_to, data, table, own_hash, now)
         if self._membership.me.state is LEFT:
             self._leave.on_ack(sequence, now)
 
     def _compare_digests(
-        self, back: Recipient, data: bytes, table: bytes, mine: bytes, now: int
+        self, reply_to: Recipient, data: bytes, table: bytes, own_hash: bytes, now: int
     ) -> None:
-        """Where the hashes of a member differ from ours, find out what this member lacks. `mine` is
-        the one of our data.
-        """
-        name = back.name
-        if self._membership.get(name) is not None:  # so that the table bounds what is kept
-            self._replication.on_hash(name, self._epoch, data, mine, now)
-            self._anti_entropy.on_digest(back, data, table, now)
+        """Start anti-entropy if the sender's `data` or `table` hash differs from the local hash."""
+        name = reply_to.name
+        # Track only listed members, so the member table bounds the memory used.
+        if self._membership.get(name) is not None:
+            self._replication.on_hash(name, self._epoch, data, own_hash, now)
+            self._anti_entropy.on_digest(reply_to, data, table, now)
 
 
-def _is_elsewhere(claim: Claim, former: Claim) -> bool:
-    """Whether a member that ran, as far as was known, has started again at another address."""
-    later = claim.key == former.key and claim.epoch > former.epoch
-    return later and former.state.running and claim.address != former.address
+def _has_moved(claim: Claim, previous: Claim) -> bool:
+    """Return whether a member that was believed to be running restarted at a new address."""
+    later = claim.key == previous.key and claim.epoch > previous.epoch
+    return later and previous.state.running and claim.address != previous.address
 
 
-def introductions(datagram: Opened) -> Iterator[Claim]:
-    """The claims of a sender about itself."""
+def sender_claims(datagram: Opened) -> Iterator[Claim]:
+    """Yield the claims in `datagram` that describe its sender."""
     for message in datagram.messages:
         for claim in _claims_in(message):
             if (claim.name, claim.epoch) == datagram[:2]:
@@ -430,7 +459,6 @@ def introductions(datagram: Opened) -> Iterator[Claim]:
 
 
 def _claims_in(message: Message) -> tuple[Claim, ...]:
-    """The claims in a message by which members introduce themselves."""
     if isinstance(message, Join):
         return (message.claim,)
     return message.claims if isinstance(message, Claims | Table) else ()

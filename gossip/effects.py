@@ -1,4 +1,4 @@
-"""The output of a `Peer`: what its driver has to do, and what its users are told."""
+"""The outputs of a `Peer`: I/O for the driver to perform, and events for the application."""
 
 from __future__ import annotations
 
@@ -11,87 +11,95 @@ from .member import Address, Member
 
 
 class Transmit(NamedTuple):
-    """Send this datagram there; it may get lost."""
+    """A datagram to send. Delivery is best-effort."""
 
     datagram: bytes
     destination: Address
 
 
 class CallAgain(Transmit):
-    """A `Transmit` that calls a join address again. A driver sends it from a fresh port as well,
-    and hands in what arrives there with `aside`: a balancer in between may translate each port to
-    one member, for as long as it is used, and that member may be gone.
+    """A retried join request, which the driver also sends from a new source port.
+
+    A load balancer may pin each source port to one member for as long as the port is in use, and
+    that member may be gone. The driver passes responses on the new port to `Peer.receive` with
+    `aside=True`.
     """
 
     __slots__ = ()
 
 
 class Straight(Transmit):
-    """A `Transmit` to this very address, whichever one its member is reached at otherwise."""
+    """A datagram for exactly this address, even if the member is usually reached at its other
+    one.
+    """
 
     __slots__ = ()
 
 
 transmit: Callable[[tuple[bytes, Address]], Transmit] = partial(tuple.__new__, Transmit)
-"""The constructor of `Transmit`, without a call in Python around it: it runs for every datagram."""
+"""Constructs a `Transmit` without the Python-level `__new__`, since this runs for every
+datagram.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Save these records, all together or not at all; None deletes a key."""
+    """Records to write to disk atomically. A value of None deletes the key."""
 
     records: tuple[tuple[bytes, bytes | None], ...]
     tells: bool = False
-    """Whether `Peer.saved` is to be called when that is done, once for each such effect."""
+    """Whether the driver must call `Peer.saved` once these records are durable."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberEvent:
-    """An event about a member, for users."""
+    """Base class of membership events."""
 
     member: Member
 
 
 class MemberJoined(MemberEvent):
-    """A member is new, or back after it left, or restarted."""
+    """A member joined for the first time, rejoined after leaving, or restarted."""
 
     __slots__ = ()
 
 
 class MemberSuspected(MemberEvent):
-    """A member did not answer a probe; it has some time to refute."""
+    """A member did not respond to a probe. It is declared failed unless it refutes in time."""
 
     __slots__ = ()
 
 
 class MemberRecovered(MemberEvent):
-    """A suspected or failed member runs after all."""
+    """A suspected or failed member turned out to be alive."""
 
     __slots__ = ()
 
 
 class MemberFailed(MemberEvent):
-    """A member neither answered nor refuted, and is taken for failed."""
+    """A suspected member did not refute in time and was declared failed."""
 
     __slots__ = ()
 
 
 class MemberLeft(MemberEvent):
-    """A member left, or was made to leave."""
+    """A member left gracefully or was forced to leave."""
 
     __slots__ = ()
 
 
 class MemberUpdated(MemberEvent):
-    """A member has other tags or another address."""
+    """A member's tags or address changed."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class NameConflict(MemberEvent):
-    """Another process uses our name, or our key. Both are told, at most once in ten seconds;
-    neither is shut down, and other members go on seeing the same one of them.
+    """Another process uses this member's name or key.
+
+    Both processes get this event, at most once every ten seconds. Neither is shut down, and the
+    other members keep using the process they already know.
     """
 
     rival: Address
@@ -103,47 +111,54 @@ QuorumState = Literal["majority", "minority", "unknown"]
 
 @dataclass(frozen=True, slots=True)
 class QuorumView:
-    """Whether most of the expected members run; see `gossip/members/quorum.py`."""
+    """One member's view of whether a majority of the expected members is running."""
 
     state: QuorumState
-    """The state that has held for long enough."""
+    """"majority", "minority" or "unknown". A new state is reported only once it is stable."""
 
     present: int
-    """The number of expected members that run now, this one included."""
+    """The number of expected members that are currently running, including this member."""
 
     expected: int
     """The number of expected members."""
 
     missing: tuple[str, ...] = field(default=(), compare=False)
-    """The names of the expected members that do not run. Not compared, so that a view equals one
-    that a program made of the three others."""
+    """The names of the expected members that are not running. Equality ignores this field, so a
+    view can be compared with `QuorumView(state, present, expected)`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Readiness:
-    """Whether a member that has started can be relied on; see `gossip/readiness.py`."""
+    """Whether a member has joined the cluster and caught up. See `gossip/readiness.py`."""
 
     ready: bool
     reason: str
-    """Why it is not, or that it is alone; else empty."""
+    """Why the member is not ready, or a note that it is ready but alone. Otherwise empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """Something is wrong that an operator can mend. Each is told once, and then seldom."""
+    """A warning about a problem an operator can fix. Repeated warnings are rate-limited."""
 
     kind: str
-    """`unread`: the process at `address` cannot read what we send. `unreadable`: we cannot read
-    what it sends. `elsewhere`: as `unread`, but it may be of another cluster, and ours has been
-    silent at that host. `version`: it speaks an older version. `not admitted`: `member` counts
-    another process with the name of this one. `unreached`: `member` does not reach this one at
-    `address`, which it announces. `alone`: no other member answered. `closed`: members were
-    expelled on both sides of a partition. `secret lost`: a secret does not count that was added
-    here. `outdated`: the one in the settings was removed. `last holder`: this member
-    leaves, and no other one holds all of its data. `renamed`: this member has taken the name
-    `member`, because the process at `address` has the one that it had. `copied`: the process at
-    `address` has the key of this member's data directory, so this one is a new member now, called
-    `member`.
+    """The problem, which also determines the meaning of `address` and `member`:
+
+    * `unread`: the process at `address` cannot decrypt this member's datagrams.
+    * `unreadable`: this member cannot decrypt datagrams from `address`.
+    * `elsewhere`: like `unread`, but the process may belong to another cluster, and no member of
+      this cluster has responded on that host.
+    * `version`: the process at `address` speaks an older protocol version.
+    * `not admitted`: `member` knows a different process under this member's name.
+    * `unreached`: `member` cannot reach this member at its advertised `address`.
+    * `alone`: no other member responded.
+    * `closed`: members were expelled on both sides of a partition.
+    * `secret lost`: a concurrent keyring change discarded a secret that was added here.
+    * `outdated`: the configured secret was removed from the keyring.
+    * `last holder`: this member is leaving, and no other member has all of its data.
+    * `renamed`: this member is now called `member`, after a name conflict with `address`.
+    * `copied`: this member was a clone of the process at `address`. It now has a new key and is
+      called `member`.
     """
     address: Address | None = None
     member: str = ""
@@ -151,13 +166,13 @@ class Trouble:
 
 @dataclass(frozen=True, slots=True)
 class QuorumChanged:
-    """The quorum view has changed to another state, which has held for a while."""
+    """The quorum state changed and has been stable for a while."""
 
     view: QuorumView
 
 
 class QueryId(NamedTuple):
-    """Names a query: the asker, its boot, and the number of the query."""
+    """Identifies a query by its sender, the sender's epoch (`boot`) and a sequence number."""
 
     asker: str
     boot: int
@@ -166,25 +181,26 @@ class QueryId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class UserEvent:
-    """A `broadcast` of a member, delivered in the order in which that member made them."""
+    """An event sent with `broadcast`. Events from one origin are delivered in the order sent."""
 
     origin: str
     topic: str
     payload: Any
     sequence: int
-    """Greater than that of the event before; one in several parts takes as many numbers."""
+    """Increases with each event of the origin. A large event uses one number per part."""
     boot: int
+    """The origin's epoch, which changes when the origin restarts."""
     size: int = field(default=0, compare=False, repr=False)
-    """The bytes of the payload as it travelled."""
+    """The size of the encoded payload, in bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class UserEventsLost:
-    """The next events of this origin are lost, `missed` at most; later ones follow.
+    """Up to `missed` events from `origin` were lost. Delivery continues with later events.
 
-    The number counts broadcasts and queries alike, whether a query was meant for us or not, and
-    each part of a large one. Where the origin is gone and never said where its events begin for us,
-    it counts events from before that as well.
+    `missed` is an upper bound. It includes queries, even those for other members, and counts each
+    part of a large event. If the origin disappeared before reporting where its stream starts for
+    this member, earlier events are counted too.
     """
 
     origin: str
@@ -193,18 +209,18 @@ class UserEventsLost:
 
 @dataclass(frozen=True, slots=True)
 class QueryAsked:
-    """A query arrived; answer it with `Peer.answer(id, …)`, or `Peer.decline(id, …)`."""
+    """A query arrived. Respond with `Peer.answer(id, …)` or `Peer.decline(id, …)`."""
 
     id: QueryId
     topic: str
     payload: Any
     timeout: int
-    """The time to answer, in nanoseconds."""
+    """The time allowed for a response, in nanoseconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueryAnswered:
-    """A member answered our query of this number."""
+    """A member responded to the local query with the number `query`."""
 
     query: int
     responder: str
@@ -213,11 +229,11 @@ class QueryAnswered:
 
 @dataclass(frozen=True, slots=True)
 class QueryDone:
-    """Our query of this number is over: all selected members have answered, or its time is up."""
+    """A local query finished, because all selected members responded or the timeout expired."""
 
     query: int
     silent: tuple[str, ...]
-    """The selected members that did not answer."""
+    """The names of the selected members that did not respond."""
 
 
 UserEffect = UserEvent | UserEventsLost | QueryAsked | QueryAnswered | QueryDone

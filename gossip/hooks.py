@@ -1,4 +1,4 @@
-"""What a protocol machine tells of, and others act on that are made after it."""
+"""Callbacks that let a protocol component notify components that are constructed after it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Literal, Protocol
 from .effects import MemberEvent
 from .member import Address, Claim
 
-Machine = Literal[
+ComponentName = Literal[
     "presence",
     "elections",
     "counts",
@@ -21,54 +21,57 @@ Machine = Literal[
     "quorum",
     "shards",
 ]
-"""A machine that may have something to do at the end of a call."""
+"""The name of a component that can defer work to the end of the current `Peer` call."""
 
-Work = set[Machine]
-"""The machines that have. Each adds its own name; `Peer` lets them work, always in one order."""
+Work = set[ComponentName]
+"""The components with deferred work. Each adds its own name, and `Peer` runs them in fixed
+order.
+"""
 
-OF_MEMBERS: frozenset[Machine] = frozenset(
+OF_MEMBERS: frozenset[ComponentName] = frozenset(
     {"presence", "elections", "services", "news", "tags", "shards"}
 )
-"""The machines that have something to do when the member table has changed."""
+"""The components that have work to do after any change to the member table."""
 
 
 class Listener(Protocol):
-    """Hears of what concerns several machines."""
+    """Notifications that concern several components. `Peer` supplies the implementation."""
 
     def member_changed(self, event: MemberEvent) -> None:
-        """Users are to get this event."""
+        """Deliver a membership event to the application and to the components."""
 
     def has_left(self, gone: Claim) -> None:
-        """A member left, or was made to leave, also when users get no event."""
+        """Handle a member that left or was forced to leave, even if no event is emitted for it."""
 
     def is_forgotten(self, name: str) -> None:
-        """A member is not listed any more."""
+        """Handle the removal of the member `name` from the member table."""
 
     def is_suspected(self, now: int) -> None:
-        """A suspicion began."""
+        """Handle the start of a suspicion."""
 
     def is_contested(self, known: Claim, claim: Claim, now: int) -> None:
-        """Another key claims the name of a `known` member."""
+        """Handle a `claim` that uses the name of the `known` member with a different key."""
 
     def has_rival(self, rival: Claim, now: int) -> bool:
-        """Another process has our name, by the word of a third one. True when we have taken another
-        name.
+        """Handle a second-hand report that another process uses this member's name.
+
+        Return True if this member renamed itself as a result.
         """
 
     def has_our_key(self, other: Claim, now: int) -> None:
-        """Another process runs with our key, or did a moment ago, by the word of any member."""
+        """Handle a report that another process uses, or recently used, this member's key."""
 
     def has_called(self, datagram: bytes, missing: Claim) -> None:
-        """This datagram calls a failed member, whose host may refuse it."""
+        """Handle a join request sent to a failed member, which may trigger an ICMP error."""
 
     def we_are_ready(self) -> None:
-        """All that other members hold is here."""
+        """Handle this member becoming ready: it has caught up with the other members."""
 
     def more_after_failure(self, now: int) -> bytes:
-        """What our claim ends with, now that we refute that we have failed."""
+        """Return the `Claim.more` to use when this member refutes a failure declaration."""
 
     def we_are_renamed(self, rival: Address, now: int) -> None:
-        """We have another name, because a process at this address has the former one."""
+        """Handle this member's rename after a name conflict with the process at `rival`."""
 
     def we_have_left(self) -> None:
-        """This member has left."""
+        """Handle the completion of this member's leave."""

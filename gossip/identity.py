@@ -1,12 +1,14 @@
-"""Signatures: members sign their own records, and their accusations of others.
+"""Identity keys, and the signatures on claims.
 
-A *record*, the part of a claim that only its subject can know, is signed with the subject's
-long-term key, which the record carries; a member's id is the hash of that key. So no member can
-announce, move, retag or make leave another one, nor raise its incarnation. An *accusation* is
-signed by its accuser over the boot and incarnation that it is about, so it can neither be forged in
-the name of another member nor be replayed later.
+A claim has up to two signatures. The *record* is the part that only the claim's subject may set. It
+is signed with the subject's long-term identity key, which the record includes, and the member's ID
+is a hash of that key. No member can therefore announce another member, change its address or tags,
+raise its incarnation, or fake its voluntary leave.
 
-Reference: Ed25519 (Bernstein et al., 2011; RFC 8032), through PyNaCl.
+An *accusation* is signed by the accuser, and covers the subject's epoch and incarnation. It cannot
+be forged in another member's name or replayed against a later incarnation.
+
+Signatures are Ed25519 (Bernstein et al., 2011; RFC 8032), as implemented by PyNaCl.
 """
 
 from __future__ import annotations
@@ -25,40 +27,42 @@ SEED_BYTES = KEY_BYTES = 32
 SIGNATURE_BYTES = 64
 ID_BYTES = 16
 
-VERIFIED = 16384
-"""The most signatures whose check is remembered: each arrives many times, and a check costs 50 us.
+SIGNATURE_CACHE_SIZE = 16384
+"""Number of cached verification results. Each signature arrives many times, and verifying it takes
+about 50 µs.
 """
 
 
 @lru_cache(HOSTS)
-def packed(host: str) -> bytes:
-    """An IP address as it travels, and is signed: 4 or 16 bytes."""
+def pack_ip(host: str) -> bytes:
+    """Return the 4-byte or 16-byte form of an IP address, as it is sent and signed."""
     return ip_address(host).packed
 
 
 class Identity:
-    """The long-term key of this member."""
+    """A member's long-term signing key, derived from a secret 32-byte `seed`."""
 
     def __init__(self, seed: bytes) -> None:
-        """`seed` is 32 secret random bytes, kept for ever."""
         self._signing = SigningKey(seed)
         self.key = bytes(self._signing.verify_key)
-        """The public key, by which other members know this one."""
+        """The public key, which identifies this member."""
 
     def signed(self, record: Claim) -> Claim:
+        """Return `record` with the signature of its subject."""
         return record._replace(signature=self.sign(_record(record)))
 
     def accused(self, claim: Claim) -> Claim:
+        """Return `claim` with the signature of its accuser."""
         return claim._replace(proof=self.sign(_accusation(claim, claim.state)))
 
     def sign(self, message: bytes) -> bytes:
-        """Our signature under other words than a claim."""
+        """Return the signature of `message`."""
         return bytes(self._signing.sign(message).signature)
 
 
 @lru_cache(4096)
 def member_id(key: bytes) -> bytes:
-    """The id of the member with this public key."""
+    """Return the ID of the member with the public key `key`."""
     return blake2b(key, digest_size=ID_BYTES, person=b"coterie member").digest()
 
 
@@ -68,23 +72,24 @@ def directory_id(key: bytes) -> str:
 
 
 def is_genuine(claim: Claim) -> bool:
-    """Whether the subject of a claim signed its record."""
+    """Return whether the record in `claim` was signed by its subject."""
     return is_signed(claim.key, _record(claim), claim.signature)
 
 
 def is_proven(claim: Claim, key: bytes) -> bool:
-    """Whether the accuser with this key signed the accusation. A signed "failed" proves "suspect"
-    too, but not the other way round.
+    """Return whether the accusation in `claim` was signed with `key`.
+
+    A signature for the failed state also proves the suspect state, but not the reverse.
     """
     if is_signed(key, _accusation(claim, claim.state), claim.proof):
         return True
-    verdict = _accusation(claim, State.FAILED)
-    return claim.state is State.SUSPECT and is_signed(key, verdict, claim.proof)
+    as_failed = _accusation(claim, State.FAILED)
+    return claim.state is State.SUSPECT and is_signed(key, as_failed, claim.proof)
 
 
-@lru_cache(VERIFIED)
+@lru_cache(SIGNATURE_CACHE_SIZE)
 def is_signed(key: bytes, message: bytes, signature: bytes) -> bool:
-    """Whether the member with this public key signed a message."""
+    """Return whether `signature` is valid for `message` under the public key `key`."""
     try:
         VerifyKey(key).verify(message, signature)
     except (BadSignatureError, ValueError):
@@ -95,9 +100,9 @@ def is_signed(key: bytes, message: bytes, signature: bytes) -> bool:
 def _record(claim: Claim) -> bytes:
     host, port = claim.address
     left = claim.state is State.LEFT and not claim.accuser
-    fields = (claim.name, claim.key, packed(host), port, claim.epoch, claim.incarnation)
-    more = (claim.tags, claim.tags_hash, left, claim.oldest, claim.newest, claim.more)
-    data: bytes = msgpack.packb(("record", *fields, *more))
+    fields = (claim.name, claim.key, pack_ip(host), port, claim.epoch, claim.incarnation)
+    rest = (claim.tags, claim.tags_hash, left, claim.oldest, claim.newest, claim.more)
+    data: bytes = msgpack.packb(("record", *fields, *rest))
     return data
 
 

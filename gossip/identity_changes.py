@@ -8,22 +8,20 @@ from .auto_naming import free_name
 from .coordination.services import Services
 from .identity import Identity
 from .inbox import Inbox
-from .member import (
-    Address,
-    Claim,
-    State,
-)
+from .member import Address, Claim, State
 from .members.quorum import Quorum
 from .members.reconnect import Reconnect
 from .messaging.broadcasts import Broadcasts
 from .peer_context import Shared
 from .persistence import Persistence
-from .readiness import Admissions
+from .readiness import ReadinessCheck
 from .replication.counter_rights import Rights
 from .timing import SECOND
 
-NAME_HOLDS = SECOND
-"""The time after which users are told of a new name: so that they hear of the last."""
+RENAME_WARNING_DELAY_NS = SECOND
+"""Delay before a rename is reported. When many members start together, a name can change several
+times, and only the final name should be reported.
+"""
 
 
 class IdentityChanges:
@@ -41,16 +39,16 @@ class IdentityChanges:
         inbox: Inbox,
         reconnect: Reconnect,
         quorum: Quorum,
-        admissions: Admissions,
+        readiness_check: ReadinessCheck,
         broadcasts: Broadcasts,
         rights: Rights,
         services: Services,
     ) -> None:
-        """A clone takes the configured `name`, or `hostname` if the original has that name."""
+        """Store the components. A clone takes `name`, or `hostname` if the original has `name`."""
         self._membership = shared.membership
         self._timers = shared.timers.scope(IdentityChanges)
         self._outbox = shared.outbox
-        self._troubles = shared.troubles
+        self._warnings = shared.troubles
         self._name = name
         self._hostname = hostname
         self._entropy = entropy
@@ -59,43 +57,44 @@ class IdentityChanges:
         self._inbox = inbox
         self._reconnect = reconnect
         self._quorum = quorum
-        self._admissions = admissions
+        self._readiness_check = readiness_check
         self._broadcasts = broadcasts
         self._rights = rights
         self._services = services
 
     def after_rename(self, kind: str, rival: Address, now: int) -> None:
-        """This member has another name or key, because a process at this address has the former
-        one; `kind` is what users are told.
+        """Notify the components of a new name or key, after a conflict with the process at `rival`.
+
+        `kind` is the kind of warning to emit: "renamed" or "copied".
         """
         self._inbox.renamed()
         self._persistence.rename(self._membership.me.name)
         self._quorum.renamed()
-        if self._is_ready() or kind == "copied":  # others know what it sent
+        # Other members may have received events under the previous identity.
+        if self._is_ready() or kind == "copied":
             self._broadcasts.renamed(now)
-        self._admissions.renamed(now)
+        self._readiness_check.renamed(now)
 
-        def tell(now: int) -> None:  # where many start, names change soon
-            self._troubles.tell(kind, now, rival, self._membership.me.name)
+        def warn(now: int) -> None:
+            self._warnings.tell(kind, now, rival, self._membership.me.name)
 
-        self._timers.set(kind, now + NAME_HOLDS, tell)
+        self._timers.set(kind, now + RENAME_WARNING_DELAY_NS, warn)
 
     def reset_identity(self, original: Claim, now: int) -> None:
-        """This process runs from a copy of the directory of the member `original`, which runs too:
-        it becomes another member, with its own `name`, or with that of its `machine`.
-        """
+        """Turn this process, a clone of the running member `original`, into a new member."""
         membership = self._membership
-        former = membership.me
-        left = membership.identity.signed(former._replace(state=State.LEFT))
+        previous = membership.me
+        left = membership.identity.signed(previous._replace(state=State.LEFT))
         if self._is_ready():
             self._rights.give_back(original)
         identity = Identity(self._persistence.begin_anew(self._entropy))
-        own = self._name if self._name != original.name else self._hostname
-        membership.rename(free_name(own, membership, original), now, identity)
+        base_name = self._name if self._name != original.name else self._hostname
+        membership.rename(free_name(base_name, membership, original), now, identity)
         membership.apply(original, now)
         self._services.begin_anew()
         self.after_rename("copied", original.address, now)
-        if former.name == original.name:
-            # Others believe the later boot, which was ours: now the original goes above that.
+        if previous.name == original.name:
+            # The cluster has adopted the clone's higher epoch for this name. Send the original a
+            # claim that this epoch has left, so it refutes with a still higher epoch.
             self._outbox.send_claim(original, left)
         self._reconnect.call(original)

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections import Counter, deque
 
-from .decrypt_failures import Unopened
-from .dispatch import Dispatcher, introductions
-from .effects import (
-    transmit,
-)
+from .decrypt_failures import DecryptFailures
+from .dispatch import Dispatcher, sender_claims
+from .effects import transmit
 from .encryption.keyring_sync import Keys
 from .encryption.secure_channel import Channel
 from .encryption.sessions import Pair
 from .member import (
-    OLDEST,
+    OLDEST_PROTOCOL,
     PROTOCOL,
     Address,
     Recipient,
@@ -24,7 +22,7 @@ from .members.address_discovery import Roaming
 from .members.reconnect import Reconnect
 from .peer_context import Shared
 from .rate_limit import RateLimiter
-from .readiness import Admissions
+from .readiness import ReadinessCheck
 from .wire.envelope import (
     CALL,
     INTRODUCTION,
@@ -37,10 +35,10 @@ from .wire.envelope import (
     decode_notice,
     encode_notice,
 )
-from .wire.messages import Join, Opened, decode_datagram, number_of
+from .wire.messages import Join, Opened, decode_datagram, name_hash
 from .wire.version_1 import VERSION_1, Version1, is_notice
 
-PAIRED_FORMS = PAIR, INTRODUCTION
+SESSION_FORMS = PAIR, INTRODUCTION
 """The first bytes of datagrams that are encrypted with a session key."""
 
 FORMER_MAX = 64
@@ -58,33 +56,33 @@ class Inbox:
         keys: Keys,
         dispatcher: Dispatcher,
         reconnect: Reconnect,
-        roaming: Roaming,
-        admissions: Admissions,
+        address_discovery: Roaming,
+        readiness_check: ReadinessCheck,
         version_1: Version1 | None,
         drops: Counter[str],
     ) -> None:
         self._membership = shared.membership
         self._outbox = shared.outbox
-        self._troubles = shared.troubles
+        self._warnings = shared.troubles
         self._channel = channel
         self._keys = keys
         self._dispatcher = dispatcher
         self._reconnect = reconnect
-        self._roaming = roaming
-        self._admissions = admissions
+        self._address_discovery = address_discovery
+        self._readiness_check = readiness_check
         self._version_1 = version_1
         self._drops = drops
-        self._number = number_of(shared.membership.me.name)
+        self._name_hash = name_hash(shared.membership.me.name)
         """The hash of this member's name, with which join requests address it."""
         self._former_numbers: deque[int] = deque(maxlen=FORMER_MAX)
-        self._unreadable = RateLimiter()
-        self.unopened = Unopened()
+        self._notice_limiter = RateLimiter()
+        self.unopened = DecryptFailures()
         self.datagrams = self.bytes = 0
 
     def renamed(self) -> None:
         """Accept datagrams for this member's new name."""
-        self._former_numbers.append(self._number)
-        self._number = number_of(self._membership.me.name)
+        self._former_numbers.append(self._name_hash)
+        self._name_hash = name_hash(self._membership.me.name)
 
     def receive(
         self, datagram: bytes, source: Address, now: int, aside: bool, elsewhere: bool
@@ -93,113 +91,125 @@ class Inbox:
         self.datagrams += 1
         self.bytes += len(datagram)
         try:
-            opened: Opened | None
-            if datagram[:1] in PAIRED_FORMS:
-                opened, key = self._open(datagram)
+            decoded: Opened | None
+            if datagram[:1] in SESSION_FORMS:
+                decoded, key = self._open_session(datagram)
             else:
-                opened, key = self._open_call(datagram, source, now), b""
-            if opened is not None:
-                back = new_recipient((source, opened.sender, key))
+                decoded, key = self._open_call(datagram, source, now), b""
+            if decoded is not None:
+                reply_to = new_recipient((source, decoded.sender, key))
                 if key:
-                    opened = self._keys.hear(opened, back, now)
-                self._dispatcher.take(opened, back, now)
-                self._roaming.heard(back.name, source, now, aside=aside)
+                    decoded = self._keys.filter_datagram(decoded, reply_to, now)
+                self._dispatcher.dispatch(decoded, reply_to, now)
+                self._address_discovery.heard(reply_to.name, source, now, aside=aside)
         except Dropped as dropped:
             reason = dropped.reason
-            unopened = reason in UNOPENED
-            if not unopened or not self._on_unopened(datagram, reason, source, now, elsewhere):
+            undecrypted = reason in UNOPENED
+            if not undecrypted or not self._on_decrypt_failure(
+                datagram, reason, source, now, elsewhere
+            ):
                 self._drops[reason] += 1
-                if unopened and not elsewhere:
+                if undecrypted and not elsewhere:
                     self.unopened.count(source, now)
 
-    def _open(self, datagram: bytes) -> tuple[Opened, bytes]:
-        """What the other member of a pair says, and its public key; `Dropped` if no record has that
-        of whoever it says it is.
-        """
-        plain, pair, number = self._channel.pairs.open(datagram, self._channel.call_keys)
-        opened = decode_datagram(plain)
-        if pair.speaker != opened[:2]:
-            if not self._is_introduced(opened, pair):
-                raise Dropped("not introduced")
-            pair.speaker = opened[:2]
-        self._channel.pairs.take(pair, number)
-        return opened, pair.other
+    def _open_session(self, datagram: bytes) -> tuple[Opened, bytes]:
+        """Decrypt a session datagram, and return its contents and the sender's X25519 public key.
 
-    def _is_introduced(self, opened: Opened, pair: Pair) -> bool:
-        """Whether a record of the sender has the key of this pair, and the keyring lets it in."""
-        known = self._membership.get(opened.sender)
-        shown = introductions(opened)
+        Raise `Dropped` unless a claim of the stated sender contains that key.
+        """
+        plain, session, number = self._channel.pairs.open(datagram, self._channel.call_keys)
+        decoded = decode_datagram(plain)
+        if session.speaker != decoded[:2]:
+            if not self._is_introduced(decoded, session):
+                raise Dropped("not introduced")
+            session.speaker = decoded[:2]
+        self._channel.pairs.take(session, number)
+        return decoded, session.other
+
+    def _is_introduced(self, decoded: Opened, session: Pair) -> bool:
+        """Return whether a claim of the sender has the session's key, and the keyring admits it."""
+        known = self._membership.get(decoded.sender)
+        own_claims = sender_claims(decoded)
         return any(
-            public_key(claim.more) == pair.other
-            and (not pair.call_key or self._channel.lets_in(pair.call_key, claim.key))
-            for claim in (*shown, known)
-            if claim is not None and claim.epoch == opened.epoch
+            public_key(claim.more) == session.other
+            and (not session.call_key or self._channel.lets_in(session.call_key, claim.key))
+            for claim in (*own_claims, known)
+            if claim is not None and claim.epoch == decoded.epoch
         )
 
     def _open_call(self, datagram: bytes, source: Address, now: int) -> Opened | None:
-        """Answer a call. Members of release 0.2.0 seal all that they say like one; only that is
-        returned.
+        """Process a datagram that is encrypted with a join key.
+
+        A join request is answered here, and the result is None. Release 0.2.0 encrypts all of its
+        messages this way, so a datagram from such a member is returned for dispatch.
         """
         plain, call_key = self._channel.open_call(datagram)
-        opened = decode_datagram(plain)
-        if opened.recipient not in (self._number, 0):
-            if opened.recipient in self._former_numbers:
-                self._dispatcher.call_back(Recipient(source, opened.sender), now)
+        decoded = decode_datagram(plain)
+        if decoded.recipient not in (self._name_hash, 0):
+            if decoded.recipient in self._former_numbers:
+                self._dispatcher.on_previous_name(Recipient(source, decoded.sender), now)
             raise Dropped("not for us")
-        for message in opened.messages:
+        for message in decoded.messages:
             if isinstance(message, Join) and public_key(message.claim.more):
                 if not self._channel.lets_in(call_key, message.claim.key):
                     raise Dropped("unopened")
-                if message.claim.more != self._membership.me.more:  # else we called ourselves
+                # Ignore a request from this process to its own address.
+                if message.claim.more != self._membership.me.more:
                     self._outbox.answer(message, source, call_key)
                 return None
-        known = self._membership.get(opened.sender)
-        if not self._channel.speaks_2:
+        known = self._membership.get(decoded.sender)
+        if not self._channel.allows_version_2:
             raise Dropped("version")
         is_later = (
-            known is None or known.epoch < opened.epoch or known.name == self._membership.me.name
+            known is None or known.epoch < decoded.epoch or known.name == self._membership.me.name
         )
         if known is not None and not is_later and public_key(known.more):
-            raise Dropped("unpaired")  # it has not heard yet that we know pairs
-        return opened
+            # This sender supports sessions, so it must use one. It may not know yet that this
+            # member supports them too.
+            raise Dropped("unpaired")
+        return decoded
 
-    def _on_unopened(
+    def _on_decrypt_failure(
         self, datagram: bytes, reason: str, source: Address, now: int, elsewhere: bool
     ) -> bool:
-        """Handle a datagram that is not sealed for us. True when it is a notice, of another member;
-        one that is sealed with another secret or in another version is answered with a notice.
+        """Handle a datagram that could not be decrypted. Return True if it is a notice.
+
+        A datagram that seems to use another secret or protocol version is answered with a notice,
+        so that the sender can warn its operator.
         """
         notice = decode_notice(datagram)
-        own_oldest = OLDEST if self._channel.speaks_2 else PROTOCOL
+        own_oldest = OLDEST_PROTOCOL if self._channel.allows_version_2 else PROTOCOL
         if notice is not None:
             nonce, oldest, newest = notice
             called = self._reconnect.called(nonce, source)
             if called is None:
-                self._drops["notice unknown"] += 1  # it came twice, or is made up
+                # The notice is a duplicate or a forgery.
+                self._drops["notice unknown"] += 1
                 return True
-            same = oldest <= PROTOCOL and newest >= own_oldest
+            is_compatible = oldest <= PROTOCOL and newest >= own_oldest
             if self._reconnect.is_elsewhere(called):
                 if self._reconnect.is_silent(called, now):
-                    self._troubles.tell("elsewhere" if same else "version", now, called)
+                    self._warnings.tell("elsewhere" if is_compatible else "version", now, called)
                 return True
             if not self._reconnect.is_remembered(called):
-                self._admissions.on_notice(source, now)
-            self._troubles.tell("unread" if same else "version", now, source)
+                self._readiness_check.on_notice(source, now)
+            self._warnings.tell("unread" if is_compatible else "version", now, source)
             return True
         version, size = datagram[:1], len(datagram)
         if version not in VERSIONS or not OVERHEAD < size <= MAX_DATAGRAM:
-            return False  # other bytes than those of members get no answer
+            # Do not respond to traffic from other protocols.
+            return False
         if version == VERSION_1 and is_notice(datagram):
             return True
-        if self._unreadable.allow(source.host, now):
-            answer = encode_notice(datagram, own_oldest, PROTOCOL)
-            self._outbox.effects.append(transmit((answer, source)))
+        if self._notice_limiter.allow(source.host, now):
+            reply = encode_notice(datagram, own_oldest, PROTOCOL)
+            self._outbox.effects.append(transmit((reply, source)))
             if version != CALL or not elsewhere:
-                same = version == CALL and reason != "version"
-                self._troubles.tell("unreadable" if same else "version", now, source)
+                is_compatible = version == CALL and reason != "version"
+                self._warnings.tell("unreadable" if is_compatible else "version", now, source)
             if version == VERSION_1 and self._version_1 is not None:
                 if not self._reconnect.is_remembered(source):
-                    self._admissions.on_notice(source, now)
-                goodbye = self._version_1.leave(self._membership.me.address)
-                self._outbox.effects.append(transmit((goodbye, source)))
+                    self._readiness_check.on_notice(source, now)
+                leave_datagram = self._version_1.leave(self._membership.me.address)
+                self._outbox.effects.append(transmit((leave_datagram, source)))
         return False

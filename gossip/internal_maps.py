@@ -1,7 +1,7 @@
-"""Maps in which members keep what they coordinate by. Users cannot have their names.
+"""Replicated maps that components use for coordination, under names reserved for internal use.
 
-They are replicated like other maps. The machine that uses one is told of each key that changes,
-here or elsewhere.
+They replicate like any other map. The component that opened a map is notified of every key that
+changes, whether the write was local or remote.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ from coterie.crdt.paths import section
 from coterie.crdt.store import INTERNAL, parse_key
 from coterie.crdt.values import DELETED, ENDING, Timed, Value, detached
 
-Changed = Callable[[str | bytes], None]
-"""Called with a key that has changed."""
+KeyCallback = Callable[[str | bytes], None]
+"""Receives a key that has changed."""
 
 Writes = frozenset[tuple[str, int]]
-"""Each by its replica and number."""
+"""A set of writes, identified by their dots."""
 
 NONE = Writes()
 
 
 class InternalMap(LWWMap):
-    """A map whose name is ours alone, so that no write has to look for another type of it."""
+    """A last-writer-wins map with a reserved name."""
 
     __slots__ = ()
 
     def keep(self, key: str, value: Value, ttl: float | None = None) -> None:
-        """Put what this member needs to go on: also when it is full."""
+        """Write an essential entry, even if the store has reached its size limit."""
         store = self._kernel
         assert isinstance(store, Store)
         with store.unlimited():
             self.put(key, value, ttl)
 
     def kept(self, key: str) -> Value:
-        """The value of an entry until it is dropped, also if it has ended by the clock of now."""
+        """Return the value of `key`, even if the entry has expired but is not deleted yet."""
         entry = self._entry(encode_key(key))
         payload = entry[0][3] if entry else None
         if isinstance(payload, Timed):
@@ -53,18 +53,18 @@ class InternalMap(LWWMap):
         ]
 
     def is_caught_up(self, key: str) -> bool:
-        """Return whether this member has everything that the writers of an entry had seen."""
+        """Return whether this member has everything the writers of an entry had seen."""
         return self._kernel.context.covers(self._kernel.ahead(self.full(key)))
 
     def _require_type(self, key: bytes) -> None:
-        """It has this type."""
+        """Skip the type check, because no other type can exist under a reserved name."""
 
     def full(self, key: str | bytes) -> bytes:
-        """The key in the store, for `Store.remove`."""
+        """Return the full store key for `key`, as `Store.remove` expects it."""
         return self._prefix + encode_key(key)
 
     def events(self, key: str | bytes) -> Writes:
-        """The writes with an end that are held of a key."""
+        """Return the dots of the writes to `key` that have an expiry time."""
         entry = self._entry(encode_key(key))
         if entry is None:
             return NONE
@@ -72,36 +72,37 @@ class InternalMap(LWWMap):
 
 
 class InternalMaps:
-    """The maps of one store that are in use."""
+    """The open internal maps of one store."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._changed: dict[bytes, Changed] = {}
+        self._changed: dict[bytes, KeyCallback] = {}
         self.leaves = False
-        """Whether this member leaves: then it puts nothing in order any more."""
+        """Whether this member is leaving, which stops background writes."""
 
     @property
     def may_write(self) -> bool:
-        """Whether a machine may write by itself now, and not within a call of the user."""
+        """Whether a component may make a background write now."""
         return not self.leaves and self.is_open
 
     @property
     def is_open(self) -> bool:
-        """Whether any write is possible now, also while this member hands over what it has."""
+        """Whether the store accepts writes. This remains true during the handoff of a leave."""
         return not (self._store.frozen or self._store.in_batch)
 
-    def open(self, name: str, changed: Changed) -> InternalMap:
-        """The map called `name`. `changed` is called when `tell` is."""
+    def open(self, name: str, changed: KeyCallback) -> InternalMap:
+        """Return the map `name`, and register `changed` to be called by `tell`."""
         prefix = section(b"", INTERNAL + name, LWWMap)
         self._changed[prefix] = changed
         return InternalMap.over(self._store, prefix, (LWWMap.KIND, len(prefix)))
 
     def tell(self) -> None:
-        """Tell of each key that has changed since the last call."""
+        """Run the callbacks for every key that has changed since the last call."""
         keys = self._store.internal
         while keys:
             key = next(reversed(keys))
             prefix = parse_key(key)[2]
             if prefix in self._changed:
                 self._changed[prefix](decode_key(key[len(prefix) :]))
-            keys.pop(key, None)  # last: an interrupt may have come before
+            # Remove the key last, so an interrupt cannot lose the notification.
+            keys.pop(key, None)

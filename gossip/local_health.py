@@ -1,12 +1,13 @@
-"""Local health: a member that is slow itself must not blame others for it.
+"""Lifeguard's local health multiplier, which keeps a slow member from accusing healthy members.
 
-The score rises on signs that this member is slow or cut off (a probe for which no relay answered, a
-late wake-up, an accusation that had to be refuted), and falls with every answer. A higher score
-makes every time-out for others longer.
+The score rises on evidence this member is slow or isolated: a relay that did not respond, a late
+timer, or an accusation that had to be refuted. It falls with every ack. A higher score lengthens
+the timeouts this member applies to other members.
 
-Reference: Dadgar, Phillips, Currey, "Lifeguard" (2018), section IV.A (local health multiplier).
-Two rules are ours: late wake-ups count, for an interpreter can be busy for long; and a member that
-is behind with its work fails no other.
+There are two additions to Lifeguard. Late timers count, because a Python process can be busy for a
+long time. And a member that is lagging does not declare any member failed.
+
+Reference: Dadgar, Phillips, Currey, "Lifeguard" (2018), section IV.A.
 """
 
 from __future__ import annotations
@@ -16,46 +17,49 @@ from .timing import Timing
 
 
 class Health:
-    """The health score of this member: 0 is healthy."""
+    """This member's local health score, where 0 is healthy."""
 
     def __init__(self, timing: Timing) -> None:
-        self._limit = timing.health_max - 1
-        self._late = timing.late
+        self._max_score = timing.health_max - 1
+        self._late_threshold = timing.late
         self.score = 0
         self.factor = 1
-        """The factor by which this member waits longer for others."""
+        """The multiplier for timeouts."""
         self.lateness = Histogram()
         """How late timers fired."""
         self.behind = 0
-        """When a timer last fired late; 0 when an answer came since. A process that is late for its
-        timers is late for datagrams too: answers may lie unread in its socket."""
+        """When a timer last fired late, or 0 if an ack has arrived since. A process that runs its
+        timers late also reads datagrams late, so acks may be waiting in its socket buffer.
+        """
 
     def better(self) -> None:
-        """An answer came in time."""
+        """Lower the score after a timely ack."""
         self.behind = 0
         if self.score:
             self._set(self.score - 1)
 
     def worse(self, by: int = 1) -> None:
-        """There was a sign that this member is slow or cut off."""
-        self._set(min(self._limit, self.score + by))
+        """Raise the score after evidence this member is slow or isolated."""
+        self._set(min(self._max_score, self.score + by))
 
     def _set(self, score: int) -> None:
         self.score = score
         self.factor = 1 + score
 
     def woken(self, due: int, now: int) -> None:
-        """Timers fire now; the first of them was set for `due`."""
-        if now >= due:  # else the driver had another reason to wake this member
+        """Record the lateness of a wake-up whose earliest timer was set for `due`."""
+        # The driver may also wake the peer early, for reasons other than a timer.
+        if now >= due:
             self.lateness.add(now - due)
-        if self._late and now - due > self._late:
+        if self._late_threshold and now - due > self._late_threshold:
             self.behind = now
 
     def late(self, due: int, now: int, waited: int) -> bool:
-        """Whether a timer that was set for `due`, after a wait, fires so late that missing answers
-        prove nothing about other members. It then raises the score of this one.
+        """Return whether a timer fired so late that a missing ack proves nothing.
+
+        The timer was set for `due`, with a duration of `waited`. A late timer raises the score.
         """
-        if not self._late or now - due <= max(self._late, waited // 4):
+        if not self._late_threshold or now - due <= max(self._late_threshold, waited // 4):
             return False
         self.worse()
         return True

@@ -1,16 +1,17 @@
-"""Members, and the order of claims about them.
+"""Members, their addresses, and the claims that describe them.
 
-A *claim* is one statement about one member. Claims about one name are totally ordered, so members
-that have received the same claims believe the same. The order compares, one after the other:
+A *claim* is a statement about the state of one member. Claims about the same name are totally
+ordered, so members that have received the same claims agree. The order compares these fields in
+turn:
 
-    epoch          the boot of the process; a restarted member outranks its own past
+    epoch          identifies the process; a restarted member outranks its previous runs
     incarnation    raised only by the member itself, to refute a claim
-    state          alive < suspect < failed < left, within one incarnation
+    state          alive < suspect < failed < left
 
-The greatest claim is kept, also about failed and departed members, so an old claim can never bring
-one back.
+The highest claim is retained even for a member that has failed or left, so a stale claim cannot
+resurrect it.
 
-Reference: Das, Gupta, Motivala, "SWIM" (2002), section 4.2; the epoch is ours.
+Reference: Das, Gupta, Motivala, "SWIM" (2002), section 4.2. SWIM has no epoch.
 """
 
 from __future__ import annotations
@@ -25,49 +26,48 @@ from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple
 
 PROTOCOL = 3
-"""The version of the protocol that this release speaks. A release that adds messages or fields
-raises it; members of neighbouring versions share a cluster, because each ignores what it does not
-know."""
+"""The newest protocol version this release speaks. A release that adds messages or fields
+increments it. Adjacent versions interoperate, because members ignore unknown messages and fields.
+"""
 
-OLDEST = 2
-"""The oldest version that this release still speaks."""
+OLDEST_PROTOCOL = 2
+"""The oldest protocol version this release speaks."""
 
 HOSTS = 16384
-"""The most names, addresses and claims that are kept converted: about twice as many as there can be
+"""Size of the caches for parsed names, addresses and claims: about twice the maximum number of
 members.
 """
 
 MAX_NAME_BYTES = 64
-"""The longest name of a member, in UTF-8."""
+"""Maximum length of a member name, in UTF-8."""
 
 MAX_TAGS = 256
-"""The most tags of a member."""
+"""Maximum number of tags per member."""
 
 MAX_TAGS_BYTES = 4096
-"""The largest set of tags, as the sum of its keys and values in UTF-8."""
+"""Maximum total size of a member's tag keys and values, in UTF-8."""
 
 TAGS_HASH_BYTES = 16
-"""The size of the hash that a claim carries in place of large tags."""
+"""The size of the hash a claim carries in place of large tags."""
 
-RIDING_TAGS = 64
-"""The most tags that a claim carries itself."""
+MAX_INLINE_TAGS = 64
+"""Maximum number of tags a claim carries inline."""
 
-RIDING_TAGS_BYTES = 384
-"""The most bytes of such tags: a claim must fit a datagram with which its member introduces itself.
-"""
+MAX_INLINE_TAGS_BYTES = 384
+"""Maximum size of inline tags. A claim must fit in the datagram that introduces its member."""
 
-RIDING_TAGS_BYTES_2 = 440
-"""The most that members of release 0.2.0 put into a claim."""
+MAX_INLINE_TAGS_BYTES_V2 = 440
+"""Maximum size of inline tags in claims from release 0.2.0."""
 
 REPLICA_BYTES = 9
-"""The size of the random number that names a replica."""
+"""The size of a replica's random ID."""
 
 TagPairs = tuple[tuple[str, str], ...]
-"""Tags as they travel, by key."""
+"""Tags in their wire form: (key, value) pairs sorted by key."""
 
 
 class Address(NamedTuple):
-    """Where a member receives datagrams: an IP address in text and a port."""
+    """The IP address and UDP port of a member."""
 
     host: str
     port: int
@@ -77,109 +77,112 @@ class Address(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """The address behind `127.0.0.1:7847` or `[::1]:7847`; `ValueError` for anything else."""
+        """Parse an address such as `127.0.0.1:7847` or `[::1]:7847`.
+
+        Raises:
+            ValueError: `text` is not an IP address with a port. Hostnames are not accepted.
+        """
         host, colon, port = text.rpartition(":")
         bracketed = host.startswith("[") and host.endswith("]")
         plain = host[1:-1] if bracketed else host
         if not colon or not port.isdecimal() or int(port) > 65535 or (":" in plain) != bracketed:
             raise ValueError(f"{text!r} is not an address like 127.0.0.1:7847 or [::1]:7847")
-        return cls(canonical(plain), int(port))
+        return cls(canonical_ip(plain), int(port))
 
 
-DURABLE = b"d"
-"""What `Claim.more` goes on with where the member has a data directory."""
+DURABLE_FLAG = b"d"
+"""Follows the replica ID in `Claim.more` if the member has a data directory."""
 
 
-def has_disk(more: bytes) -> bool:
-    """Whether a member keeps its data on a disk, from the `more` of its claim."""
-    return more[REPLICA_BYTES:].startswith(DURABLE)
+def has_disk(extensions: bytes) -> bool:
+    """Return whether the member with these claim extensions has a data directory."""
+    return extensions[REPLICA_BYTES:].startswith(DURABLE_FLAG)
 
 
 _FAMILIES = {b"4": 4, b"6": 16}
-"""What begins a second address, by its family, and how many bytes that has."""
+"""The prefix byte and the length of a second address, for IPv4 and IPv6."""
 
 
 def at_also(second: Address) -> bytes:
-    """What `Claim.more` ends with where the member has a second address."""
+    """Encode a second address as a field of `Claim.more`."""
     host = ip_address(second.host).packed
     family = next(family for family, size in _FAMILIES.items() if size == len(host))
     return family + host + second.port.to_bytes(2, "big")
 
 
 @lru_cache(HOSTS)
-def second_address(more: bytes) -> Address | None:
-    """The address of the other family at which a member can be reached too, from the `more` of its
-    claim.
-    """
-    said = more[REPLICA_BYTES:].removeprefix(DURABLE)
-    size = _FAMILIES.get(said[:1], 0)
-    host, port = said[1 : 1 + size], said[1 + size : 3 + size]
+def second_address(extensions: bytes) -> Address | None:
+    """Return the member's address in the other IP family, if its claim extensions have one."""
+    rest = extensions[REPLICA_BYTES:].removeprefix(DURABLE_FLAG)
+    size = _FAMILIES.get(rest[:1], 0)
+    host, port = rest[1 : 1 + size], rest[1 + size : 3 + size]
     if not size or len(port) < 2 or port == b"\0\0":
         return None
-    return Address(canonical(host), int.from_bytes(port, "big"))
+    return Address(canonical_ip(host), int.from_bytes(port, "big"))
 
 
-PAIRED = b"k"
-"""What comes before the public key for pairs in `Claim.more`, which ends with it."""
+SESSION_KEY_PREFIX = b"k"
+"""Precedes the X25519 public key in `Claim.more`."""
 
-PUBLIC_BYTES = 32
+PUBLIC_KEY_BYTES = 32
 
 
-def in_pairs(public: bytes) -> bytes:
-    """What `Claim.more` ends with where the member talks in pairs."""
-    return PAIRED + public
+def encode_session_key(public: bytes) -> bytes:
+    """Encode an X25519 public key as a field of `Claim.more`."""
+    return SESSION_KEY_PREFIX + public
 
 
 @lru_cache(HOSTS)
-def public_key(more: bytes) -> bytes:
-    """The key with which others agree on one for their pair with a member, from the `more` of its
-    claim. Empty where the member knows no pairs.
+def public_key(extensions: bytes) -> bytes:
+    """Return the X25519 public key in the claim extensions, or `b""` if there is none.
+
+    Members of release 0.2.0 have no such key, because they do not support sessions.
     """
-    said = more[REPLICA_BYTES:].removeprefix(DURABLE)
-    size = _FAMILIES.get(said[:1])
-    said = said if size is None else said[3 + size :]
-    public = said[1 : 1 + PUBLIC_BYTES]
-    return public if said[:1] == PAIRED and len(public) == PUBLIC_BYTES else b""
+    rest = extensions[REPLICA_BYTES:].removeprefix(DURABLE_FLAG)
+    size = _FAMILIES.get(rest[:1])
+    rest = rest if size is None else rest[3 + size :]
+    public = rest[1 : 1 + PUBLIC_KEY_BYTES]
+    return public if rest[:1] == SESSION_KEY_PREFIX and len(public) == PUBLIC_KEY_BYTES else b""
 
 
 UNSENT = b"u"
-"""What follows the public key in the claim of a member that leaves before all others have its
-data."""
+"""Follows the public key if the member left before every other member had its data."""
 
 
-def has_unsent(more: bytes) -> bool:
-    """Return whether a member left with data that some other member may lack."""
-    return more.endswith(in_pairs(public_key(more)) + UNSENT)
+def has_unsent(extensions: bytes) -> bool:
+    """Return whether the member left with data another member may be missing."""
+    return extensions.endswith(encode_session_key(public_key(extensions)) + UNSENT)
 
 
 @lru_cache(HOSTS)
-def replica_name(more: bytes) -> str:
-    """The name of the replica under which a member writes, from the `more` of its claim."""
-    return urlsafe_b64encode(more[:REPLICA_BYTES]).decode()
+def replica_name(extensions: bytes) -> str:
+    """Return the name of the replica the member with these claim extensions writes as."""
+    return urlsafe_b64encode(extensions[:REPLICA_BYTES]).decode()
 
 
 def is_copied(claim: Claim, me: Claim) -> bool:
-    """Whether a claim is about another process than this one, which has our key."""
+    """Return whether `claim` describes a different process with the same identity key as `me`."""
     return claim.key == me.key and claim.more[:REPLICA_BYTES] != me.more[:REPLICA_BYTES]
 
 
 class Recipient(NamedTuple):
-    """Where a datagram goes, and the name of the member that it is for. An empty name is for any
-    member there: only a call to a join address has it.
+    """The destination of a datagram.
+
+    An empty `name` addresses any member at `address`. Only join requests to seeds use it.
     """
 
     address: Address
     name: str = ""
     key: bytes = b""
-    """The member's public key for pairs, where this answers a datagram of a pair."""
+    """The recipient's X25519 public key, when replying to a session datagram."""
 
 
-# A named tuple's own constructor is a call in Python around this one.
+# Skips the Python-level `__new__` of the named tuple, since this runs for every datagram.
 new_recipient: Callable[[tuple[Address, str, bytes]], Recipient] = partial(tuple.__new__, Recipient)
 
 
 class State(IntEnum):
-    """What is believed of a member; the order is the order of claims."""
+    """The state of a member. Within one incarnation, a higher state overrides a lower state."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -188,65 +191,76 @@ class State(IntEnum):
 
     @property
     def running(self) -> bool:
-        """Whether the member is taken to run: a suspect is, until its time to refute is up."""
+        """Whether the member is presumed to be running, that is, alive or suspect."""
         return self <= SUSPECT
 
 
 ALIVE, SUSPECT, FAILED, LEFT = State
-"""The states as names of this module, for the path of every datagram: `State.ALIVE` takes longer
-than a call (Python 3.11).
+"""Module-level aliases for hot paths. In Python 3.11, looking up `State.ALIVE` is slower than a
+function call.
 """
 
 
 class Claim(NamedTuple):
-    """One statement about one member, as it travels."""
+    """A signed statement about the state of one member."""
 
     state: State
     name: str
     key: bytes
-    """The member's public key."""
+    """The member's public identity key."""
     address: Address
     epoch: int
     incarnation: int
     tags: TagPairs
     tags_hash: bytes = b""
-    """The hash of the tags, when they are too large for a claim; else empty."""
-    oldest: int = OLDEST
-    """The oldest version of the protocol that the member speaks."""
+    """The hash of the tags if they are too large to be inline, otherwise empty."""
+    oldest: int = OLDEST_PROTOCOL
+    """The oldest protocol version the member speaks."""
     newest: int = PROTOCOL
-    """The newest one."""
+    """The newest protocol version the member speaks."""
     more: bytes = b""
-    """The name of the replica under which the member writes data, `REPLICA_BYTES` long, and then
-    whether it has a disk, its second address, and what later versions say of it. All of it is
-    passed on as it is.
+    """The replica ID (`REPLICA_BYTES` long), followed by optional fields in this order:
+    `DURABLE_FLAG`, a second address, the X25519 public key and `UNSENT`. Later versions may append
+    fields, so members forward these bytes unchanged.
     """
     signature: bytes = b""
-    """The member's signature over the fields above; of `state`, only "has left" is signed."""
+    """The member's signature over the fields above. For `state`, it covers only whether the member
+    left voluntarily.
+    """
     accuser: str = ""
-    """The member that says suspect or failed, or that forced this one to leave; else empty."""
+    """The member that suspected the subject, declared it failed or forced it to leave, if any."""
     refused: bool = False
-    """Whether the host of the suspect reported to the accuser that no process is at the port."""
+    """Whether the accuser received an ICMP port unreachable error from the subject's host."""
     proof: bytes = b""
     """The accuser's signature."""
 
     def is_at(self, address: Address) -> bool:
-        """Whether the member says that this is an address of it."""
+        """Return whether `address` is one of the member's advertised addresses."""
         return address in (self.address, second_address(self.more))
 
     @property
     def order(self) -> tuple[int, int, State]:
-        """The greater of two claims about one name is the newer one."""
+        """The sort key of claims about the same name. The higher claim wins."""
         return self.epoch, self.incarnation, self.state
 
 
 Destination = Claim | Recipient
-"""The member that a datagram is for: a claim stands for the one that it is about."""
+"""The target of a datagram. A claim stands for its subject."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """What users see of a member. `rtt` is in seconds: measured, else estimated from coordinates,
-    else None.
+    """A snapshot of one member, as the application sees it.
+
+    Attributes:
+        name: The member's unique name.
+        id: A hash of the member's identity key, in hexadecimal.
+        address: The member's advertised address.
+        state: "alive", "suspect", "failed" or "left".
+        incarnation: A counter the member increments to override earlier claims about it.
+        tags: The member's tags.
+        rtt: The round-trip time in seconds. It is measured if possible, otherwise estimated from
+            network coordinates, and None if neither is available.
     """
 
     name: str
@@ -257,12 +271,14 @@ class Member:
     tags: Mapping[str, str]
     rtt: float | None
     second_address: Address | None = None
-    """One of the other family, at which the member can be reached too."""
+    """The member's address in the other IP family, if it has one."""
 
 
-def canonical(host: str | bytes) -> str:
-    """An IP address in the one text that all members use for it. An IPv4 address within IPv6
-    (`::ffff:10.0.0.5`) is the IPv4 address: Python's own text for it differs between versions.
+def canonical_ip(host: str | bytes) -> str:
+    """Return the canonical string form of an IP address.
+
+    An IPv4-mapped address (`::ffff:10.0.0.5`) becomes plain IPv4, because Python versions format
+    mapped addresses differently.
     """
     address = ip_address(host)
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
@@ -271,35 +287,36 @@ def canonical(host: str | bytes) -> str:
 
 
 _SPACES = " \u00a0\u1680\u2000-\u200a\u202f\u205f\u3000"
-_NEVER = re.compile(
+_FORBIDDEN_IN_NAME = re.compile(
     "[\x00-\x1f\x7f-\x9f\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff\ud800-\udfff]"
     f"|^[{_SPACES}]|[{_SPACES}]$"
 )
-"""Controls, marks of the direction of writing, surrogates, and spaces at the ends.
+"""Matches control characters, bidirectional marks, surrogates, and leading or trailing spaces.
 
-A list of our own: what Python calls printable grows with its tables of Unicode, and a member must
-not refuse a name that members on a newer Python have.
+`str.isprintable` is unsuitable because it depends on Python's Unicode tables. A member must not
+reject a name that is valid on a newer Python.
 """
 
 
 def is_name(text: object) -> bool:
-    """Whether `text` can name a member: without control characters and without spaces at the ends,
-    at most 64 bytes of UTF-8.
+    """Return whether `text` is a valid member name.
+
+    A name has 1 to 64 bytes of UTF-8, no control characters, and no leading or trailing spaces.
     """
-    if type(text) is not str or _NEVER.search(text):
+    if type(text) is not str or _FORBIDDEN_IN_NAME.search(text):
         return False
     return 0 < len(text.encode()) <= MAX_NAME_BYTES
 
 
 def tags_fit(tags: TagPairs) -> bool:
-    """Whether a member can have these tags."""
-    return len(tags) <= MAX_TAGS and _size(tags) <= MAX_TAGS_BYTES
+    """Return whether `tags` is within the limits for a member."""
+    return len(tags) <= MAX_TAGS and _tags_size(tags) <= MAX_TAGS_BYTES
 
 
-def tags_ride(tags: TagPairs, most: int = RIDING_TAGS_BYTES) -> bool:
-    """Whether these tags fit into a claim."""
-    return len(tags) <= RIDING_TAGS and _size(tags) <= most
+def tags_ride(tags: TagPairs, max_bytes: int = MAX_INLINE_TAGS_BYTES) -> bool:
+    """Return whether `tags` is small enough to be carried inline in a claim."""
+    return len(tags) <= MAX_INLINE_TAGS and _tags_size(tags) <= max_bytes
 
 
-def _size(tags: TagPairs) -> int:
+def _tags_size(tags: TagPairs) -> int:
     return sum(len(key.encode()) + len(value.encode()) for key, value in tags)

@@ -1,4 +1,4 @@
-"""Troubles: what an operator is told once, and then seldom."""
+"""Emits rate-limited warnings about problems an operator can fix."""
 
 from __future__ import annotations
 
@@ -9,24 +9,25 @@ from .member import Address
 from .outbox import Outbox
 from .timing import SECOND
 
-TELL_EVERY = 600 * SECOND
-"""The time after which the same trouble is told again."""
+REPEAT_INTERVAL_NS = 600 * SECOND
+"""Minimum interval between identical warnings."""
 
 TROUBLES_MAX = 64
-"""The most troubles that are remembered; beyond that, the oldest may be told again."""
+"""Maximum number of remembered warnings. An evicted warning may be repeated early."""
 
 
-class Troubles:
-    """Turns troubles into effects, each at most once in `TELL_EVERY`."""
+class OperatorWarnings:
+    """Emits each distinct `Trouble` at most once per `REPEAT_INTERVAL_NS`."""
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._told: OrderedDict[tuple[str, str, str], int] = OrderedDict()
 
     def tell(self, kind: str, now: int, address: Address | None = None, member: str = "") -> None:
-        """Tell of a trouble. Processes on one host are one: each start has another port."""
+        """Emit a warning, unless the same warning was emitted recently."""
+        # Ignore the port, which can change with every restart of the remote process.
         key = kind, address.host if address else "", member
-        if now - self._told.get(key, now - TELL_EVERY) < TELL_EVERY:
+        if now - self._told.get(key, now - REPEAT_INTERVAL_NS) < REPEAT_INTERVAL_NS:
             return
         self._told[key] = now
         self._told.move_to_end(key)

@@ -1,10 +1,10 @@
-"""Packs frames into sealed datagrams, with as many claims and events beside them as fit."""
+"""Packs frames into encrypted datagrams, and piggybacks gossip in the remaining space."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .chunking import Chunks
+from .chunking import Chunker
 from .effects import Effect, transmit
 from .encryption.secure_channel import Channel
 from .encryption.sessions import INTRODUCED_BYTES, Pair
@@ -32,20 +32,21 @@ from .wire.messages import (
 )
 
 ARRAY_BYTES = 3 + RECIPIENT_BYTES
-"""The most bytes around all frames of a datagram, beside those that name the sender."""
+"""Maximum overhead of a datagram's plaintext, excluding the sender's name and epoch."""
 
 CLAIMS_BYTES = 5
-"""The bytes around the claims of a frame."""
+"""Overhead of a `Claims` frame."""
 
 TABLE_BYTES = CLAIMS_BYTES + 9
-"""The bytes around the claims of a `Table`, with the number of its `Join`."""
+"""Overhead of a `Table` frame, including the request ID."""
 
-EVENTS_SHARE = 3
-"""In one datagram out of so many, events come before claims: detection and refutation matter more,
-and an event has first datagrams of its own besides."""
+EVENT_PRIORITY_PERIOD = 3
+"""User events take priority over claims in one of this many datagrams. Claims get the larger share
+because failure detection matters more, and because new events also get dedicated datagrams.
+"""
 
 FRAME_BYTES = 24
-"""The most bytes around a fragment or a chunk in its frame."""
+"""Maximum overhead of a frame that carries a fragment or a chunk."""
 
 
 class Outbox:
@@ -54,70 +55,74 @@ class Outbox:
     def __init__(
         self, channel: Channel, membership: Membership, timing: Timing, timers: Timers, first: int
     ) -> None:
-        """`first` is the number of the first parcel: see `Chunks`."""
+        """Create an outbox. `first` is the random initial transfer number for `Chunker`."""
         self._channel = channel
         self._membership = membership
         self._timing = timing
         self._sender = (-1, b"")
         self.transmit_queue = TransmitQueue()
-        """Events of users, which ride on any datagram, as rumors do."""
-        self._turn = 0
+        """User events that are waiting to be piggybacked on any datagram."""
+        self._piggyback_turn = 0
         self.effects: list[Effect] = []
         self.datagrams = 0
         self.bytes = 0
-        self.chunks = Chunks(
+        self.chunks = Chunker(
             timers=timers,
             first=first,
-            patience=timing.pull_timeout // 2,
-            piece_bytes=self.room - INTRODUCED_BYTES,
+            timeout=timing.pull_timeout // 2,
+            chunk_bytes=self.room - INTRODUCED_BYTES,
             send=self.send_message,
         )
-        """The frames that are too large for a datagram."""
+        """Sends and receives frames that are too large for one datagram."""
 
     @property
     def room(self) -> int:
-        """The most bytes of a fragment or a chunk that fits into one datagram."""
+        """The maximum size of a fragment or a chunk that fits in one datagram."""
         return MAX_PLAIN - ARRAY_BYTES - len(self._header()) - FRAME_BYTES
 
     def send(self, to: Destination, *frames: bytes) -> bytes:
-        """Pack, seal and transmit frames, with as many claims and events as fit beside them. A
-        claim stands for its member.
+        """Encrypt and send `frames`, with as many piggybacked claims and events as fit.
 
-        Returns the datagram that carries the last frame; no bytes, when that goes in chunks.
+        Return the datagram that carries the last frame, or `b""` if the frame was sent in chunks or
+        could not be sent.
         """
         membership = self._membership
         if self._sender[0] != membership.me.epoch:
             self._header()
         sender = self._sender[1]
         room = MAX_PLAIN - ARRAY_BYTES - len(sender) - sum(map(len, frames))
-        pair = self._pair(to)
-        if pair is not None and not pair.answered:
+        session = self._session_for(to)
+        if session is not None and not session.answered:
             room -= INTRODUCED_BYTES
-            own = self._own_claim()
-            if own not in frames:  # the other member may not know us yet
+            own = self._own_claim_frame()
+            # The recipient needs this member's claim to authenticate the session.
+            if own not in frames:
                 if len(own) <= room:
                     frames, room = (own, *frames), room - len(own)
-                elif not pair.sent:
+                elif not session.sent:
                     self.send(to, own)
         if room < 0:
-            return self._send_apart(to, *frames)
+            return self._send_separately(to, *frames)
         if membership.rumors.waiting or self.transmit_queue.frames:
-            frames = (*frames, *self._beside(room))
-        if pair is None:
-            if not self._channel.speaks_2:
-                return b""  # nobody is left who could open it
+            frames = (*frames, *self._piggyback(room))
+        if session is None:
+            if not self._channel.allows_version_2:
+                # Since the keyring has changed, no member accepts messages outside a session.
+                return b""
             return self._transmit(
-                to, self._channel.seal_call(encode_datagram(sender, to.name, frames))
+                to, self._channel.encrypt_join(encode_datagram(sender, to.name, frames))
             )
-        return self._transmit(to, self._seal(pair, frames))
+        return self._transmit(to, self._encrypt(session, frames))
 
-    def _seal(self, pair: Pair, frames: Sequence[bytes]) -> bytes:
+    def _encrypt(self, session: Pair, frames: Sequence[bytes]) -> bytes:
         channel = self._channel
         plain = encode_plain(self._sender[1], encode_mark(channel.mark), frames)
-        return channel.pairs.seal(pair, plain, b"" if pair.answered else channel.next_call_key())
+        return channel.pairs.seal(
+            session, plain, b"" if session.answered else channel.next_join_key()
+        )
 
-    def _pair(self, to: Destination) -> Pair | None:
-        """The pair with a member; None where it knows no pairs, or is not known."""
+    def _session_for(self, to: Destination) -> Pair | None:
+        """Return the session for `to`, or None if the member is unknown or has no session key."""
         if type(to) is Claim:
             key = public_key(to.more)
         elif not (key := to.key):
@@ -125,26 +130,28 @@ class Outbox:
             key = b"" if known is None else public_key(known.more)
         if not key:
             return None
-        pair = self._channel.pairs.to(key)
-        if pair.is_shut and self._is_heard(to.name):
-            self._channel.pairs.open_to(pair)
-        return pair
+        session = self._channel.pairs.to(key)
+        if session.is_shut and self._is_heard(to.name):
+            self._channel.pairs.open_to(session)
+        return session
 
     def _is_heard(self, name: str) -> bool:
-        """Whether a member may answer without showing a valid secret: an expelled one may not."""
+        """Return whether `name` may reply without a valid secret. An expelled member may not."""
         known = self._membership.get(name)
-        return self._channel.speaks_2 or (known is not None and known.state is not State.LEFT)
+        return self._channel.allows_version_2 or (
+            known is not None and known.state is not State.LEFT
+        )
 
     def introduce_again(self, to: Claim) -> None:
-        """A member does not answer. Where secrets have changed, it may have shut us out until we
-        show a valid one.
-        """
-        pair = self._pair(to)
-        if pair is not None:
-            pair.answered, pair.call_key = False, b""
+        """Make the next datagrams to the unresponsive member `to` introductions.
 
-    def _own_claim(self) -> bytes:
-        """The frame with which we introduce ourselves."""
+        After a keyring change, the member may have closed the session until it sees a valid secret.
+        """
+        session = self._session_for(to)
+        if session is not None:
+            session.answered, session.call_key = False, b""
+
+    def _own_claim_frame(self) -> bytes:
         return encode_claims([encode_claim(self._membership.me)])
 
     def _transmit(self, to: Destination, datagram: bytes) -> bytes:
@@ -154,59 +161,65 @@ class Outbox:
         return datagram
 
     def call(self, to: Destination, join: bytes) -> bytes:
-        """Send a `Join` to whoever is at an address. It is as long as any answer to it."""
-        called = encode_datagram(self._header(), to.name, [join])
-        padding = encode_padding(MAX_PLAIN - len(called))
+        """Send a join request, padded to the maximum size so that the response cannot amplify
+        it.
+        """
+        unpadded = encode_datagram(self._header(), to.name, [join])
+        padding = encode_padding(MAX_PLAIN - len(unpadded))
         plain = encode_datagram(self._header(), to.name, [join, padding])
-        return self._transmit(to, self._channel.seal_call(plain))
+        return self._transmit(to, self._channel.encrypt_join(plain))
 
     def answer(self, join: Join, source: Address, call_key: bytes) -> None:
-        """Answer a call from this address that was sealed with this key: say who we are, where we
-        see the caller, and that it has failed or left. It may go on from a snapshot, and hear that
-        in no other way: its numbers are used up, and it may not know the pair. Anybody can repeat a
-        call, so nothing may be used up by the answer.
+        """Respond to a join request from `source` that was encrypted with `call_key`.
+
+        The response has this member's claim and, if it differs from the advertised address, the
+        observed source address. If the requester is considered failed or left, that claim is
+        included too. A member restored from a snapshot has no other way to find out, because its
+        sequence numbers are rejected as replays and it may not know the session.
+
+        An attacker can replay a join request, so responding must not use up any budget.
         """
-        header, pair = self._header(), self._pair(join.claim)
-        assert pair is not None, "the caller knows pairs"
-        self._channel.pairs.open_to(pair)
-        pair.call_key, pair.speaker = call_key, (join.claim.name, join.claim.epoch)
-        frames = [self._own_claim(), encode_table([], join.call)]
+        header, session = self._header(), self._session_for(join.claim)
+        assert session is not None, "the sender of this join request must have a session key"
+        self._channel.pairs.open_to(session)
+        session.call_key, session.speaker = call_key, (join.claim.name, join.claim.epoch)
+        frames = [self._own_claim_frame(), encode_table([], join.call)]
         if not join.claim.is_at(source):
             frames.insert(0, encode_seen(source))
         known = self._membership.get(join.claim.name)
         if known is not None and not known.state.running and known.key == join.claim.key:
-            verdict = encode_claims([encode_claim(known)])
+            departure = encode_claims([encode_claim(known)])
             room = MAX_PLAIN - ARRAY_BYTES - len(header) - INTRODUCED_BYTES
-            if sum(map(len, frames)) + len(verdict) <= room:
-                frames.insert(0, verdict)
-        answered = pair.answered
-        pair.answered = False  # after a snapshot, it does not know the pair
-        self._transmit(Recipient(source), self._seal(pair, frames))
-        pair.answered = answered
+            if sum(map(len, frames)) + len(departure) <= room:
+                frames.insert(0, departure)
+        answered = session.answered
+        # Force an introduction, in case the requester has lost the session in a snapshot restore.
+        session.answered = False
+        self._transmit(Recipient(source), self._encrypt(session, frames))
+        session.answered = answered
 
-    def _beside(self, room: int) -> list[bytes]:
-        """Claims about members and events of users, as many as fit.
+    def _piggyback(self, room: int) -> list[bytes]:
+        """Return as many pending claims and user events as fit in `room` bytes.
 
-        Neither can starve the other: events choose first in every third datagram, claims in the
-        others, and the second gets the room that is left.
+        Events go first in every third datagram and claims in the rest, so neither can starve.
         """
         membership = self._membership
         limit = self._timing.retransmits(len(membership))
-        self._turn = (self._turn + 1) % EVENTS_SHARE
+        self._piggyback_turn = (self._piggyback_turn + 1) % EVENT_PRIORITY_PERIOD
         frames: list[bytes] = []
-        if self._turn == 0:
+        if self._piggyback_turn == 0:
             frames = self.transmit_queue.take(room, limit)
             room -= sum(map(len, frames))
         claims = membership.rumors.take(room - CLAIMS_BYTES, limit) if membership.rumors else []
         if claims:
             frames.append(encode_claims(claims))
             room -= len(frames[-1])
-        if self._turn and self.transmit_queue.frames:
+        if self._piggyback_turn and self.transmit_queue.frames:
             frames += self.transmit_queue.take(room, limit)
         return frames
 
-    def _send_apart(self, to: Destination, *frames: bytes) -> bytes:
-        """Send frames one by one that are too large together, and a too large one in chunks."""
+    def _send_separately(self, to: Destination, *frames: bytes) -> bytes:
+        """Send each frame in its own datagram, or in chunks if it is too large even then."""
         if len(frames) == 1:
             self.chunks.ship(to, frames[0])
             return b""
@@ -216,21 +229,22 @@ class Outbox:
         return self.send(to, last)
 
     def send_message(self, to: Destination, message: Message, *before: bytes) -> None:
-        """Send one message, with these frames before it."""
+        """Send `message`, preceded by the encoded frames in `before`."""
         self.send(to, *before, encode(message))
 
     def send_claim(self, to: Destination, claim: Claim) -> None:
         self.send(to, encode_claims([encode_claim(claim)]))
 
     def send_about(self, to: Destination, about: Claim, message: Message) -> None:
-        """Send a message, after a claim about a member."""
+        """Send `message`, preceded by the claim `about`."""
         self.send(to, encode_claims([encode_claim(about)]), encode(message))
 
     def send_table(
         self, to: Destination, claims: Sequence[Claim], limit: int, call: int = 0
     ) -> None:
-        """Send claims as hearsay, in at most `limit` datagrams, and in an empty one where there are
-        none. `call` is the number of the `Join` that this answers, or 0.
+        """Send `claims` as `Table` messages, in at least one and at most `limit` datagrams.
+
+        `call` is the ID of the join request that is being answered, or 0.
         """
         full = MAX_PLAIN - ARRAY_BYTES - TABLE_BYTES - len(self._header())
         batch: list[bytes] = []

@@ -1,9 +1,16 @@
-"""A member of the cluster as one state machine: datagrams in, effects out.
+"""`Peer`, the state machine of one cluster member.
 
-The peer has no socket, clock, file or randomness of its own: the driver hands all of that in. Each
-message goes to the protocol machine that handles it (`dispatch.py`), and the messages of the
-machines are packed into sealed datagrams (`outbox.py`), with claims and events beside them. The
-driver's part is in `gossip/__init__.py`.
+This module contains little protocol logic of its own. It constructs the protocol components,
+connects them to each other, and exposes the methods a driver calls. The docstring of
+`gossip/__init__.py` explains how to drive a peer.
+
+A component receives the components it depends on as constructor arguments. To notify a component
+that is constructed later, it calls a hook (see `hooks.py`), and `_Exchange` forwards the
+notification. A component can also defer work by adding its name to `Peer._work`. The methods that
+drive the protocol end with `_settle`, which runs the deferred work in a fixed order, pushes local
+writes, and emits the records to persist.
+
+The driver supplies all clocks and randomness, so the same inputs always produce the same effects.
 """
 
 from __future__ import annotations
@@ -17,7 +24,7 @@ from typing import Any, TypeVar
 from coterie.crdt import CausalContext, HybridClock, NamedValues, Replicated, Store
 from coterie.crdt.store import INTERNAL
 
-from .auto_naming import TELL_AFTER, SpareNames
+from .auto_naming import CONFLICT_REPORT_DELAY_NS, AutoNamer
 from .clone_detection import Copies
 from .cluster_clock import CommonClock
 from .coordinates import Coordinate, Vivaldi
@@ -47,14 +54,14 @@ from .effects import (
 from .encryption.key_rotation import KeyRotation
 from .encryption.keyring_sync import Keys
 from .encryption.secure_channel import Channel
-from .hooks import Listener, Machine, Work
+from .hooks import ComponentName, Listener, Work
 from .identity import Identity, member_id
 from .identity_changes import IdentityChanges
 from .inbox import Inbox
 from .internal_maps import InternalMaps
 from .leave import Leave
 from .member import (
-    DURABLE,
+    DURABLE_FLAG,
     REPLICA_BYTES,
     Address,
     Claim,
@@ -62,8 +69,8 @@ from .member import (
     Recipient,
     State,
     at_also,
+    encode_session_key,
     has_disk,
-    in_pairs,
     is_name,
     replica_name,
 )
@@ -76,7 +83,7 @@ from .members.reconnect import CommonPorts, Reconnect
 from .members.suspicion import Case
 from .members.tag_sync import TagSync, encoded
 from .messaging.api import Messaging
-from .operator_warnings import Troubles
+from .operator_warnings import OperatorWarnings
 from .outbox import Outbox
 from .peer_context import Shared
 from .persistence import Persistence
@@ -84,7 +91,7 @@ from .probing.coordinate_client import CoordinateClient
 from .probing.port_unreachable import Refusals
 from .probing.prober import Prober
 from .random_streams import RandomStreams
-from .readiness import Admissions
+from .readiness import ReadinessCheck
 from .replication.absences import Absences
 from .replication.counter_rights import Rights
 from .replication.expiry import Endings
@@ -105,11 +112,56 @@ from .wire.version_1 import Version1
 T = TypeVar("T", bound=Replicated)
 
 HANDOVER_MIN = 3 * SECOND // 2
-"""The least time for which a member that leaves hands its shards over."""
+"""Minimum time a leaving member allows for handing off its shards."""
 
 
 class Peer(NamedValues):
-    """One member. See the package's docstring for how to drive it."""
+    """One member of a cluster, as a state machine without I/O.
+
+    See the package docstring for how to drive a peer. A peer is not thread-safe: the driver must
+    serialize all calls. In every method, `now` is the monotonic time in nanoseconds.
+
+    Args:
+        name: The member's name, which must be unique in the cluster.
+        address: The address to advertise to other members.
+        secret: The cluster secret, which a member needs in order to join.
+        wall: Returns the wall-clock time, in nanoseconds since the Unix epoch.
+        random: The source of randomness for protocol decisions, such as probe order.
+        entropy: Returns the requested number of random bytes, for keys, nonces and IDs.
+        timing: The protocol's intervals and timeouts. Defaults to `Timing.lan()`.
+        tags: The member's initial tags.
+        recovered: The records the previous run persisted, or an empty mapping on the first
+            run. None disables persistence.
+        shares_directory: `recovered` comes from a pool of data directories, from which each process
+            on the host takes any free directory, regardless of its name.
+        key_seed: 32 secret bytes from which to derive the identity key, unless `recovered` has a
+            key. A process with the same seed and name counts as a restart of this member.
+        expected: The members that count toward a quorum. None means all listed members.
+        former_secret: The secret in the form that protocol version 1 uses. If it is given, members
+            that speak version 1 are notified that they need an upgrade.
+        address_from: How `address` was determined, which decides whether other members may correct
+            it.
+        second_address: An additional address, of the other IP family.
+        one_family: Send only to addresses of the same IP family as `address`.
+        spare_names: Treat `name` as a hostname and choose the member's name automatically. The
+            member reuses the name in `recovered`, if any. After a name conflict it takes the first
+            free name of `name`, `name-2`, `name-3` and so on.
+        common_ports: The well-known ports. A join address with the default port is also tried on
+            the application's own port, because another cluster may hold the default port.
+        uptime: Returns the time in nanoseconds on a clock that cannot be set and that keeps running
+            during suspend. Without it, TTLs are affected by every wall-clock step.
+        machine: The hostname. A clone of this member uses it as its name if the original already
+            has `name`.
+
+    Attributes:
+        phase: "new", "running", "leaving" or "left".
+        on_write: Called after each local write, so the driver can schedule a `wake`.
+        store: The replicated data.
+
+    Raises:
+        ValueError: `name` is invalid, or `tags` exceeds the size limits.
+        CrdtError: A record in `recovered` is malformed.
+    """
 
     def __init__(
         self,
@@ -135,53 +187,26 @@ class Peer(NamedValues):
         uptime: Callable[[], int] | None = None,
         machine: str = "",
     ) -> None:
-        """`address_from` says how `address` is known, and so whether others may correct it. Others
-        also reach this member at a `second_address` of the other family; with `one_family`, it
-        sends to that of `address` alone.
-
-        With `spare_names`, `name` is only that of its machine: a member with a data directory keeps
-        the name that it had there, and where another member has its name, it takes `name`,
-        `name-2`, `name-3`, and so on. Otherwise `machine` may be the name of its machine: it is for
-        a copy of a member that was given the same name.
-
-        `recovered` holds the records that an earlier run persisted; None turns persistence off.
-        With `shares_directory`, they are from one of several directories that the processes of a
-        machine take as they come, whatever their names are.
-
-        `expected` are the members of which a majority is counted; None: all that are listed.
-
-        With `common_ports`, an address to join at the usual port is called at the own one as well:
-        another cluster may have the usual port there.
-
-        `former_secret` is the secret as version 1 of the protocol uses it: with it, members of that
-        version are told that they cannot meet this one.
-
-        `key_seed` are 32 secret bytes that make this member's key where no earlier run persisted
-        one. A process with the same bytes and name is a later run of the same member.
-
-        `uptime` gives the time (ns) by a clock that nobody sets, and that goes on while the machine
-        sleeps: without it, entries with a time to live follow each step of the wall clock.
-
-        `wall` gives the wall clock (ns), `entropy` bytes for nonces and ids, `random` everything
-        else. `ValueError` for a name or tags that cannot be carried, `crdt.CrdtError` for malformed
-        records.
-        """
         if not is_name(name):
             raise ValueError(
-                f"{name!r} cannot name a member: 1 to 64 printable bytes, no spaces at its ends"
+                f"invalid member name {name!r}: must be 1 to 64 bytes of printable text, "
+                "without leading or trailing spaces"
             )
         self.phase = "new"
         self.on_write: Callable[[], None] | None = None
         self._timing = timing or Timing.lan()
         self._timers = Timers()
         self._drops: Counter[str] = Counter()
-        """Datagrams and messages that were ignored, by reason."""
+        """Number of dropped datagrams and messages, by reason."""
         self._persistence = Persistence(recovered)
         self._unsaved: list[Callable[[int], None]] = []
-        """What is to be done when all records until now are on the disk."""
+        """Callbacks that wait for all records so far to be durable, until the next `Persist`
+        effect.
+        """
         self._saving: deque[list[Callable[[int], None]]] = deque()
+        """The callbacks of each `Persist` effect the driver has not confirmed yet."""
 
-        # Each component receives the earlier components that it calls. It reaches later ones
+        # Each component receives the earlier components it calls. It reaches later ones
         # through the hooks in `_Exchange`.
         me, identity = self._create_identity(
             name=name,
@@ -205,11 +230,11 @@ class Peer(NamedValues):
         self._init_sharding()
         self._init_failure_detection()
         self._init_join_and_leave(spare_names=spare_names)
-        self._spare_names = SpareNames(self._shared, name, self._reconnect) if spare_names else None
+        self._auto_namer = AutoNamer(self._shared, name, self._reconnect) if spare_names else None
         self._copies = Copies(self._shared, self._reconnect, self._on_clone_detected)
         self._init_inbox()
         self._init_recovery(name, machine, entropy, shares_directory=shares_directory)
-        self._steps: tuple[tuple[Machine, Callable[[int], None]], ...] = (
+        self._steps: tuple[tuple[ComponentName, Callable[[int], None]], ...] = (
             ("presence", self.presences.settle),
             ("elections", self.elections.settle),
             ("counts", self.counts.settle),
@@ -223,7 +248,7 @@ class Peer(NamedValues):
             ("quorum", self._quorum.look),
             ("shards", self.shards.settle),
         )
-        """What machines do at the end of a call, if they are in `_work`, in this order."""
+        """The deferred work of each component, in the order in which `_settle` runs it."""
 
     # Construction.
 
@@ -242,23 +267,25 @@ class Peer(NamedValues):
     ) -> tuple[Claim, Identity]:
         """Load or generate this member's keys, and return its first claim and its signing key."""
         identity = Identity(self._persistence.identity(entropy, key_seed))
-        former = self._persistence.former_name() if spare_names else ""
+        saved_name = self._persistence.former_name() if spare_names else ""
         epoch = self._persistence.next_epoch(wall(), entropy)
-        if spare_names:  # of two that start in one tick of a clock, one is the later one
+        # Name conflicts are decided by epoch, so break the tie between processes that start within
+        # the same clock tick.
+        if spare_names:
             epoch += int.from_bytes(entropy(2), "big")
         self._channel = Channel(secret, entropy, wall, self._persistence.keyring())
         me = Claim(
             state=State.ALIVE,
-            name=former or name,
+            name=saved_name or name,
             key=identity.key,
             address=address,
             epoch=epoch,
             incarnation=0,
             tags=encoded(tags or {}),
             more=entropy(REPLICA_BYTES)
-            + (DURABLE if self._persistence.durable else b"")
+            + (DURABLE_FLAG if self._persistence.durable else b"")
             + (b"" if second_address is None else at_also(second_address))
-            + in_pairs(self._channel.pairs.public),
+            + encode_session_key(self._channel.pairs.public),
         )
         return me, identity
 
@@ -266,8 +293,9 @@ class Peer(NamedValues):
         self, me: Claim, wall: Callable[[], int], uptime: Callable[[], int] | None
     ) -> None:
         self.store = store = Store(replica_name(me.more), HybridClock(wall))
-        store.on_write = self._written
-        store.door = None  # whoever drives this peer lets in one step at a time
+        store.on_write = self._on_store_write
+        # The driver serializes all access to the peer, so the store needs no lock of its own.
+        store.door = None
         self._persistence.begin_replica(store.replica, me.name)
         self._persistence.load_into(store)
         self._clock = store.clock.common = CommonClock(
@@ -294,16 +322,17 @@ class Peer(NamedValues):
             listener,
             self._work,
             Vivaldi(streams.stream("vivaldi")),
-            patience=TELL_AFTER if spare_names else 0,
+            patience=CONFLICT_REPORT_DELAY_NS if spare_names else 0,
         )
+        # Restore what the previous run knew about other members.
         recalled = [failure.claim for failure in self._persistence.failures()]
         recalled += self._persistence.known_claims()
         self._membership.recalled = {claim.name: claim for claim in recalled}
         self._membership.recalled.pop(me.name, None)
-        first = streams.stream("chunks").getrandbits(32)
-        self._outbox = Outbox(self._channel, self._membership, timing, timers, first)
+        first_transfer = streams.stream("chunks").getrandbits(32)
+        self._outbox = Outbox(self._channel, self._membership, timing, timers, first_transfer)
         self._chunks = self._outbox.chunks
-        self._troubles = Troubles(self._outbox)
+        self._troubles = OperatorWarnings(self._outbox)
         self._shared = Shared(
             self._membership,
             timing,
@@ -350,7 +379,7 @@ class Peer(NamedValues):
             shared, store, self._reconnect, self._quorum.known_names, self._absences, self._endings
         )
         self._succession = Succession(
-            shared, self._calls, self._has_to_pass_on, self._is_inheriting
+            shared, self._calls, self._needs_successor, self._is_inheriting
         )
         self._lanes = Lanes(
             shared,
@@ -358,7 +387,7 @@ class Peer(NamedValues):
             maps,
             self._calls,
             flush=self._replication.flush,
-            when_saved=self._when_saved,
+            when_saved=self._after_persist,
         )
         self._rights = Rights(shared, store, maps)
         store.replica_of = self._rights.replica_of
@@ -395,7 +424,7 @@ class Peer(NamedValues):
             drops=self._drops,
         )
         self.shards.load(self._persistence.take_shards())
-        self.sharded = Requests(shared, self.shards, self._calls, store, self._when_saved)
+        self.sharded = Requests(shared, self.shards, self._calls, store, self._after_persist)
 
     def _init_failure_detection(self) -> None:
         shared = self._shared
@@ -406,18 +435,18 @@ class Peer(NamedValues):
             data=self._replication.hash,
             measured=self._coordinates.measured,
             repeat=self._roaming.repeat,
-            ask=self._ask_for_clock,
+            ask=self._clock_request_frames,
         )
 
     def _init_join_and_leave(self, *, spare_names: bool) -> None:
         shared, store = self._shared, self.store
-        self._admissions = Admissions(
+        self._admissions = ReadinessCheck(
             shared,
             store=store,
             replication=self._replication,
             reconnect=self._reconnect,
             lanes=self._lanes,
-            yields=spare_names,
+            renames_on_conflict=spare_names,
         )
         self._leave = Leave(
             shared,
@@ -427,7 +456,7 @@ class Peer(NamedValues):
             prober=self._prober,
             broadcasts=self._broadcasts,
             succession=self._succession,
-            pass_on=self._pass_on,
+            make_final_writes=self._make_final_writes,
         )
 
     def _init_inbox(self) -> None:
@@ -437,18 +466,18 @@ class Peer(NamedValues):
             replication=self._replication,
             anti_entropy=self._anti_entropy,
             reconnect=self._reconnect,
-            roaming=self._roaming,
+            address_discovery=self._roaming,
             coordinates=self._coordinates,
             tags=self._tags,
             prober=self._prober,
             leave=self._leave,
-            admissions=self._admissions,
+            readiness_check=self._admissions,
             quotas=self.quotas,
             shares=self.shares,
-            spare_names=self._spare_names,
-            copies=self._copies,
-            users=self._messaging.on_message,
-            latest=self._broadcasts.riding,
+            auto_namer=self._auto_namer,
+            clone_detector=self._copies,
+            on_user_message=self._messaging.on_message,
+            high_water_marks=self._broadcasts.riding,
             drops=self._drops,
             clock=self._clock,
             keys=self.keys,
@@ -459,8 +488,8 @@ class Peer(NamedValues):
             keys=self.keys,
             dispatcher=self._dispatcher,
             reconnect=self._reconnect,
-            roaming=self._roaming,
-            admissions=self._admissions,
+            address_discovery=self._roaming,
+            readiness_check=self._admissions,
             version_1=self._version_1,
             drops=self._drops,
         )
@@ -487,7 +516,7 @@ class Peer(NamedValues):
             inbox=self._inbox,
             reconnect=self._reconnect,
             quorum=self._quorum,
-            admissions=self._admissions,
+            readiness_check=self._admissions,
             broadcasts=self._broadcasts,
             rights=self._rights,
             services=self.services,
@@ -497,18 +526,27 @@ class Peer(NamedValues):
         self._identity_changes.reset_identity(original, now)
 
     def invalidations(self, group: str, changed: Callable[[bytes | None], None]) -> Invalidations:
-        """What is out of date in the caches of a group; `changed` is told of what may be."""
+        """Open the invalidation channel of the cache group `group`.
+
+        Args:
+            group: The name of the group.
+            changed: Called for each cache key that may be stale, or with None if any key may be.
+        """
         return Invalidations(self.store, self._maps, group, changed)
 
-    # Driving.
+    # Methods for the driver.
 
     def start(self, now: int, join: Sequence[Address] = (), *, alone: bool | None = None) -> None:
-        """Begin to run, and to call these addresses until a member answers. `alone` is False where
-        addresses are still to come: then this member waits for others before it is ready. It is
-        True where no other member runs at this host: then it does not wait for those that were
-        there.
+        """Start the protocol, and send join requests until a member responds.
+
+        Args:
+            now: The current time.
+            join: The seed addresses. Members known from the previous run are contacted too.
+            alone: False means that more seed addresses are still being resolved, so the member
+                waits for them before it becomes ready. True means no other member runs on this
+                host, so the member does not wait for members that previously ran here.
         """
-        assert self.phase == "new", "a peer is started once"
+        assert self.phase == "new", "a peer can only be started once"
         self.phase = "running"
         self._prober.start(now)
         self._reconnect.start(now)
@@ -517,7 +555,8 @@ class Peer(NamedValues):
         if alone:
             self._reconnect.expect_none_at(self._membership.me.address.host, but=join)
         self._absences.start()
-        self.presences.refresh()  # this also reads the lane records, which readiness depends on
+        # This also reads the counter lane records, which readiness depends on.
+        self.presences.refresh()
         self._admissions.start(now, is_open=alone is False)
         self._work.add("quorum")
         if self._membership.recalled:
@@ -543,8 +582,13 @@ class Peer(NamedValues):
         *,
         is_open: bool = False,
     ) -> None:
-        """Call further addresses until a member answers, and stop calling those that are `gone`.
-        `is_open` says whether there are still some to come.
+        """Add seed addresses, and send join requests to them until a member responds.
+
+        Args:
+            addresses: The addresses to add.
+            now: The current time.
+            gone: Seed addresses to stop contacting.
+            is_open: More seed addresses are still being resolved.
         """
         self._reconnect.join(map(Recipient, addresses), now, gone)
         self._admissions.on_addresses(now, is_open=is_open)
@@ -552,18 +596,19 @@ class Peer(NamedValues):
         self._settle(now)
 
     def silent(self, addresses: Sequence[Address]) -> list[Address]:
-        """Those of these addresses at which no member has answered that runs."""
+        """Return the `addresses` from which no live member has responded."""
         return self._reconnect.silent(addresses)
 
     def call_again(self, addresses: Sequence[Address], now: int) -> None:
-        """Call these addresses at once, which `join` has called."""
+        """Resend the join request to `addresses` immediately, ahead of the next retry."""
         for address in addresses:
             self._reconnect.call(Recipient(address, ""))
         self._settle(now)
 
     def hold(self, host: str) -> None:
-        """This member has the own port of a host (`common_ports`), so nobody else is to be met
-        there.
+        """Record that this member holds the application's own well-known port on `host`.
+
+        No other member can be listening on that port. See the `common_ports` parameter.
         """
         self._reconnect.hold(host)
 
@@ -576,9 +621,16 @@ class Peer(NamedValues):
         aside: bool = False,
         elsewhere: bool = False,
     ) -> None:
-        """Handle a datagram. This does not raise, whatever its bytes are. It came `aside` if it
-        arrived at another port than ours, from which a `CallAgain` was sent; and from `elsewhere`
-        if that port is also called by other clusters, which mean somebody else.
+        """Process one incoming datagram. Invalid input is counted and dropped, never raised.
+
+        Args:
+            datagram: The bytes received.
+            source: The sender's address.
+            now: The current time.
+            aside: The datagram arrived on the temporary port from which a `CallAgain` effect was
+                sent, not on the main gossip port.
+            elsewhere: Other clusters also send to the receiving port, so a datagram that fails to
+                decrypt is probably meant for one of them.
         """
         if self.phase in ("new", "left"):
             return
@@ -586,7 +638,12 @@ class Peer(NamedValues):
         self._settle(now)
 
     def refused(self, quoted: bytes, now: int) -> None:
-        """A host answered that no process takes this datagram of ours; `quoted` may be cut off."""
+        """Process an ICMP port unreachable error for a datagram this member sent.
+
+        Args:
+            quoted: The datagram as quoted in the error. It may be truncated.
+            now: The current time.
+        """
         if self.phase not in ("new", "left"):
             probe = self._refusals.refused(quoted)
             if probe is not None:
@@ -594,15 +651,18 @@ class Peer(NamedValues):
             self._settle(now)
 
     def ended(self, replica: str, now: int) -> None:
-        """The system of this machine says that another process there has ended: the one whose peer
-        had this `store.replica`.
+        """Report that the process of another member on this host has exited.
+
+        Args:
+            replica: The `store.replica` of the peer in that process.
+            now: The current time.
         """
         if self.phase not in ("new", "left"):
             self._prober.ended(replica, now)
             self._settle(now)
 
     def wake(self, now: int) -> None:
-        """Do what is due by `now`."""
+        """Run the timers that are due by `now`, and push any local writes."""
         if self.phase in ("new", "left"):
             return
         if self._timers.next is not None:
@@ -612,42 +672,52 @@ class Peer(NamedValues):
         self._settle(now)
 
     def prepare(self) -> bool:
-        """Sort or hash some of much new data, before the first read or the first question of
-        another member does that at once; whether there was any.
+        """Sort or hash one slice of newly added data, and return whether there was any to do.
+
+        A driver calls this while idle. Otherwise the first read or range sync after a bulk load has
+        to do all of that work in one long pause.
         """
         store = self.store
         return store.order.advance() or (bool(self._membership.others()) and store.hashes.advance())
 
     @property
     def next_wake(self) -> int | None:
-        """When to call `wake`; 0 means at once, None never."""
+        """The time at which to call `wake`. 0 means immediately, and None means never."""
         if self.phase in ("new", "left"):
             return None
         return 0 if self.store.unsent else self._timers.next
 
     def is_due(self, now: int) -> bool:
-        """Whether this member would judge others, or do anything else for which it had a timer."""
+        """Return whether a timer, such as a probe timeout, is due by `now`."""
         return self._timers.next is not None and self._timers.next <= now
 
     def effects(self) -> list[Effect]:
-        """Take the effects that the driver has to perform, in order."""
+        """Remove and return the pending effects. The driver must perform them in order."""
         effects, self._outbox.effects = self._outbox.effects, []
         if self._roaming.paths or self._membership.has_seconds:
             return self._roaming.directed(effects)
         return effects
 
     def change_secret(self, secret: bytes) -> None:
-        """Talk under another secret from now on, and only to members that have it. So all have to
-        change theirs within the time that a member may be silent.
+        """Replace the keyring with the single secret `secret`.
+
+        The change is not propagated. Every member must make it within the failure detection time,
+        because members with different secrets may be unable to communicate.
         """
         self._channel.change_secret(secret)
         self.keys.secret = secret
         self._persistence.keep_keyring(self._channel.saved())
 
     def leave(self, now: int, *, handover: int = 0) -> None:
-        """Announce that this member leaves. The phase is "left" once enough others have answered,
-        or after a time-out. It waits up to `handover` nanoseconds until another member holds all
-        of its data.
+        """Begin a graceful leave.
+
+        `phase` becomes "left" once enough members have acknowledged the leave, or when
+        `Timing.leave_timeout` expires. The driver must keep driving the peer until then.
+
+        Args:
+            now: The current time.
+            handover: Maximum time to wait for another member to have all of this member's data, in
+                nanoseconds.
         """
         if self.phase != "running":
             return
@@ -659,6 +729,7 @@ class Peer(NamedValues):
         self._lanes.stop_acquiring(now)
         self._endings.correct_writes(now)
         self._replication.name_endings.correct_writes()
+        # Hand off the shards first. The leave itself gets the time that remains.
         until = now + handover
         self.shards.leave(
             now,
@@ -667,15 +738,15 @@ class Peer(NamedValues):
         )
         self._settle(now)
 
-    def _has_to_pass_on(self) -> bool:
+    def _needs_successor(self) -> bool:
         """Return whether this member needs a successor when it leaves."""
         return self._lanes.has_any or self._rights.has_counters()
 
     def _is_inheriting(self) -> bool:
         return self._lanes.is_busy
 
-    def _pass_on(self, now: int) -> bool:
-        """Make the last writes of a leaving member. Return whether it recorded its handoff."""
+    def _make_final_writes(self, now: int) -> bool:
+        """Transfer the counter lanes and rights. Return whether a handoff record was written."""
         successor = self._succession.successor
         self._lanes.pass_on(successor, self._absences.recent_directories())
         if self._rights.pass_on(successor, self._succession.unresponsive()):
@@ -687,9 +758,9 @@ class Peer(NamedValues):
 
     @property
     def awaits_lane(self) -> bool:
-        """Whether this member may soon inherit a counter lane that it knows of.
+        """Whether this member is starting and may soon inherit a counter lane.
 
-        An increment before that is exact, but adds a part to its counter.
+        An increment before then is still exact, but it adds a per-replica total to the counter.
         """
         is_starting = self.phase == "running" and not self._shared.readiness.ready
         return is_starting and self._lanes.are_in_use
@@ -699,12 +770,17 @@ class Peer(NamedValues):
         return self._absences.awaited()
 
     def whole_state(self) -> WholeState:
-        """To join a whole state that comes from a backup."""
+        """Return a helper that merges a full state from a backup into the store."""
         return WholeState(self.store, self._replication.comparisons)
 
     def verify(self, name: str, now: int) -> bool:
-        """Begin to compare all data with a member that has seen the same changes, and take over
-        what only that one has. False where a comparison is under way, or the member does not run.
+        """Start a range sync with the member `name`, and merge the data that is missing here.
+
+        This repairs differences between members that have seen the same updates, which normal
+        anti-entropy would not look for.
+
+        Returns:
+            False if a range sync is already in progress or the member is not running.
         """
         other, comparisons = self._membership.get(name), self._replication.comparisons
         if comparisons.busy or other is None or not other.state.running:
@@ -716,17 +792,19 @@ class Peer(NamedValues):
 
     @property
     def is_comparing(self) -> bool:
-        """Whether a comparison of all data is under way."""
+        """Whether a range sync is in progress."""
         return self._replication.comparisons.busy
 
     @property
     def takes_rights(self) -> bool:
-        """Whether rights of bounded counters that earlier boots had are still to be taken."""
+        """Whether the bounded-counter rights of previous runs are still being recovered."""
         return self._rights_recovery.is_pending
 
     def drop(self, name: str) -> None:
-        """Remove everything under a name, and the time at which it ends; `KeyError` when there is
-        nothing.
+        """Delete all data under `name`, and cancel its expiry.
+
+        Raises:
+            KeyError: `name` does not exist.
         """
         if name.startswith(INTERNAL):
             raise KeyError(name)
@@ -734,18 +812,35 @@ class Peer(NamedValues):
         self._replication.name_endings.forget(name)
 
     def expire(self, name: str, after: int | None, now: int) -> None:
-        """Drop everything under a name after so many nanoseconds; None takes that back. `KeyError`
-        when there is nothing.
+        """Schedule all data under `name` for deletion.
+
+        Args:
+            name: The name of the value.
+            after: The delay in nanoseconds, or None to cancel the expiry.
+            now: The current time.
+
+        Raises:
+            KeyError: `name` does not exist.
         """
         self._replication.name_endings.set(name, after)
         self._replication.name_endings.look(now)
         self._settle(now)
 
     def force_leave(self, name: str, now: int, *, told: bool = False) -> bool:
-        """Make a suspected or failed member leave, for all members; it refutes that if it runs.
-        Also stops expecting a member that is not listed any more. This member takes the rights of
-        that one, unless another one was `told` to. A name that no member knows counts as well while
-        there are rights that are nobody's. False for any other.
+        """Mark the suspected or failed member `name` as having left, throughout the cluster.
+
+        If the member is still running, it refutes the claim. Otherwise this member takes over its
+        bounded-counter rights. A member that is expected but no longer listed stops counting toward
+        the quorum. An unknown name is accepted as long as some rights have no owner, and this
+        member then takes those rights.
+
+        Args:
+            name: The member to remove.
+            now: The current time.
+            told: The request was made on another member, which takes the unowned rights.
+
+        Returns:
+            Whether any of these cases applied to `name`.
         """
         if self.phase != "running":
             return False
@@ -759,6 +854,7 @@ class Peer(NamedValues):
                 self._quorum.forget(name)
                 self._persistence.forget(name)
         departed = gone is None or (gone.state is State.LEFT and name != self.name)
+        # While an expected member is missing, rights that look unowned may still be in use.
         if departed and not told and not self._quorum.view.missing:
             known = known or self._rights.are_left()
             if known:
@@ -767,18 +863,20 @@ class Peer(NamedValues):
         return known
 
     def give_rights(self, now: int) -> None:
-        """Give another member the rights of this one, which is about to leave."""
+        """Transfer this member's bounded-counter rights to another member, ahead of a leave."""
         self._rights.give()
         self._settle(now)
 
     def take_rights(self, now: int) -> None:
-        """Take the rights of bounded counters that no listed member has, as after a restore into a
-        new cluster. They can be used twice if the process that had them goes on elsewhere.
+        """Take the bounded-counter rights that no listed member owns.
+
+        Use this after restoring a backup into a new cluster. If the previous owner is still running
+        elsewhere, the rights can be spent twice.
         """
         self._rights.take_unlisted()
         self._settle(now)
 
-    # Reading: nothing here changes anything.
+    # Read-only accessors.
 
     @property
     def name(self) -> str:
@@ -787,44 +885,49 @@ class Peer(NamedValues):
 
     @property
     def id(self) -> str:
-        """This member's id, hex."""
+        """This member's ID, in hexadecimal."""
         return member_id(self._membership.me.key).hex()
 
     @property
     def address(self) -> Address:
-        """The address at which other members reach this one."""
+        """The address this member advertises."""
         return self._membership.me.address
 
     @property
     def tags(self) -> dict[str, str]:
-        """A copy of this member's tags, as they were set last."""
+        """A copy of this member's current tags."""
         return self._tags.current
 
     def members(self) -> tuple[Member, ...]:
-        """All known members by name, this one included."""
+        """Return all known members, including this member, sorted by name."""
         return self._membership.members()
 
     def left_with_data(self) -> list[str]:
-        """Return the listed or remembered members that left and may keep data in a directory."""
+        """Return the names of members that have left and may still have data in a data
+        directory.
+        """
         claims = (*self._membership.claims(), *self._membership.recalled.values())
         return [c.name for c in claims if c.state is State.LEFT and has_disk(c.more)]
 
     def count_others(self) -> tuple[int, int]:
-        """The number of other members that are known, and of those that did not leave."""
+        """Return the number of other known members, and how many of them have not left."""
         return len(self._membership.claims()) - 1, self._membership.not_left()
 
     def running(self) -> list[str]:
-        """The names of the other members that are taken to run."""
+        """Return the names of the other members that are alive or suspect."""
         return [claim.name for claim in self._membership.others()]
 
     def count_states(self) -> Counter[str]:
-        """The number of known members in each state, this one and absent ones included."""
+        """Return the number of members in each state, including this member and absent members."""
         states = Counter(claim.state.name.lower() for claim in self._membership.claims())
         return states + Counter(failed=len(self.absent()))
 
     def absent(self) -> tuple[Member, ...]:
-        """The members that an earlier run knew and that do not answer, if they are expected back or
-        their services are listed: to users they have failed, though they are not in the table.
+        """Return the members known from the previous run that have not responded since the restart.
+
+        They are not in the member table, but the application sees them as failed. The result only
+        includes members that count toward the quorum or still have registered services, and it is
+        empty until this member is ready.
         """
         if not self.readiness.ready:
             return ()
@@ -837,28 +940,30 @@ class Peer(NamedValues):
         return tuple(replace(self._membership.seen(claim), state="failed") for claim in absent)
 
     def failed(self) -> list[str]:
-        """The names of the members that have failed, absent ones included."""
+        """Return the names of the failed members, including absent members."""
         absent = [member.name for member in self.absent()]
         return [claim.name for claim in self._membership.failed()] + absent
 
     def member(self, name: str) -> Member | None:
-        """The member of this name, if it is known."""
+        """Return the member called `name`, or None if it is unknown."""
         return self._membership.member(name)
 
     def rtt(self, a: str, b: str) -> float | None:
-        """The round trip between two members in seconds: measured from here, else estimated from
-        their coordinates; None when neither is possible.
+        """Return the round-trip time between the members `a` and `b`, in seconds.
+
+        The result is this member's own measurement if there is one, otherwise an estimate from
+        network coordinates, or None if neither is available.
         """
         return self._coordinates.rtt(a, b)
 
     @property
     def coordinates(self) -> dict[str, Coordinate]:
-        """Those of the running members, by name, as far as they are known."""
+        """The known network coordinates of the running members, by name."""
         return self._coordinates.known()
 
     @property
     def readiness(self) -> Readiness:
-        """Whether this member can be relied on: see `gossip/readiness.py`."""
+        """Whether this member has joined and caught up. See `gossip/readiness.py`."""
         readiness = self._shared.readiness
         if readiness.ready and not self.shards.have_copies():
             return Readiness(ready=False, reason="shards lack copies")
@@ -866,96 +971,107 @@ class Peer(NamedValues):
 
     @property
     def quorum(self) -> QuorumView:
-        """Whether most of the expected members run, as seen from here: advice."""
+        """This member's view of whether a majority of the expected members is running.
+
+        The view is advisory: members can disagree about it.
+        """
         return self._quorum.view
 
     def why(self, name: str) -> list[Case]:
-        """The suspicions of a member that are known here, the latest first, with their reasons."""
+        """Return the suspicion records for the member `name`, most recent first."""
         return self._membership.suspicions.cases(name)
 
     def unreached(self) -> dict[str, bool]:
-        """The running members that did not answer the last probe of this one directly; the value
-        says whether a relay reached them.
+        """Return the running members that did not acknowledge the last direct probe.
+
+        Returns:
+            A mapping from each member's name to whether an indirect probe reached it.
         """
-        there = dict.fromkeys(claim.name for claim in self._membership.others())
-        reached = self._prober.unreached.items()
-        return {name: bool(through) for name, through in sorted(reached) if name in there}
+        live = dict.fromkeys(claim.name for claim in self._membership.others())
+        unreached = self._prober.unreached.items()
+        return {name: bool(relay) for name, relay in sorted(unreached) if name in live}
 
     @property
     def health(self) -> int:
-        """This member's score of itself: 0 is well, and the greater, the longer it waits for
-        others.
-        """
+        """The Lifeguard local health score. 0 is healthy; higher scores lengthen probe timeouts."""
         return self._membership.health.score
 
     @property
     def round_trips(self) -> Histogram:
-        """The round trips of all answered probes."""
+        """A histogram of the round-trip times of all acknowledged probes."""
         return self._membership.rtt.taken
 
     @property
     def lateness(self) -> Histogram:
-        """How late the timers of this member fired: its process was busy, or stood still."""
+        """A histogram of how late timers fired, which shows an overloaded or paused process."""
         return self._membership.health.lateness
 
     def open_value(self, name: str, kind: type[T]) -> T:
-        """The value called `name`, live; `CrdtError` when that name has another type."""
+        """Return a live view of the replicated value `name`.
+
+        Raises:
+            CrdtError: `name` holds a value of a type other than `kind`.
+        """
         return self.store.open(name, kind)
 
     def names(self, prefix: str = "") -> dict[str, str]:
-        """The names in use that start with `prefix`, each with its type."""
+        """Return the type of each replicated value whose name starts with `prefix`, by name."""
         return {name: kind.NAME for name, kind in self.store.types(prefix)}
 
     def digest(self) -> str:
-        """A hash of the whole replicated state, hex: equal on two members exactly when their states
-        are equal.
+        """Return a hash of the full replicated state, in hexadecimal.
+
+        Two members have the same digest exactly when their states are equal.
         """
         return self.store.digest()
 
     def context(self) -> CausalContext:
-        """A copy of the causal context: the events of the data that have been seen here."""
+        """Return a copy of the causal context, which lists the updates this member has seen."""
         return self.store.context.copy()
 
     def held_by(self, context: CausalContext) -> tuple[str, ...]:
-        """The other members that are known to have seen all of `context`."""
+        """Return the names of the other members known to have seen every update in `context`."""
         return self._replication.held_by(context)
 
     def converged(self) -> bool:
-        """Whether every other member, as last heard, sees the same members and holds the same
-        data.
-        """
+        """Return whether every other member last reported the same member table and data."""
         return self.joined and self._anti_entropy.agreed(self._replication.hash())
 
     @property
     def joined(self) -> bool:
-        """Whether another member was ever met; True also when there were no addresses to call."""
+        """Whether this member has ever contacted another member, or had no seed addresses."""
         return self._reconnect.joined
 
-    # Writing.
+    # Tags, driver records and diagnostics.
 
     def set_tags(self, tags: Mapping[str, str], now: int) -> None:
-        """Let the others see these tags and no others from now on. `ValueError` for tags that
-        cannot be carried.
+        """Replace this member's tags and propagate the change.
+
+        Raises:
+            ValueError: `tags` exceeds the size limits.
         """
         self._tags.set(tags, now)
 
     def keep(self, key: bytes, record: bytes | None) -> None:
-        """Keep a record of the driver for the next run, or delete it. Its key begins with a byte
-        that no other records have.
+        """Persist a record on behalf of the driver, for `recall` in the next run.
+
+        Args:
+            key: The key. Its first byte must differ from the prefixes in `gossip/persistence.py`.
+            record: The value, or None to delete the record.
         """
         self._persistence.pending.append((key, record))
 
     def recall(self, key: bytes) -> bytes | None:
-        """A record as the last run has kept it."""
+        """Return the record the previous run persisted under `key`, or None."""
         return self._persistence.recall(key)
 
     def solicit(self, now: int) -> None:
-        """Send local writes at once, and request acknowledgements, which show in `held_by`."""
+        """Push local writes immediately and request acknowledgements, which update `held_by`."""
         self._replication.solicit(now)
         self._settle(now)
 
     def statistics(self) -> Statistics:
-        """Counts of datagrams, and of what became of them."""
+        """Return a snapshot of the traffic and protocol counters."""
         return Statistics(
             datagrams_sent=self._outbox.datagrams,
             bytes_sent=self._outbox.bytes,
@@ -974,34 +1090,43 @@ class Peer(NamedValues):
         )
 
     def unopened(self) -> list[Source]:
-        """The hosts that send datagrams which do not open, the latest first: not all of many."""
+        """Return the hosts whose datagrams failed to decrypt, most recent first.
+
+        Only a limited number of hosts is tracked.
+        """
         return self._inbox.unopened.sources()
 
     def check(self) -> None:
-        """Assert every invariant of this member's state."""
+        """Assert the invariants of this member's state. Intended for tests and the simulator."""
         self._membership.check()
         self._coordinates.check()
         self._quorum.check()
-        if self.phase != "left":  # then no timer is set any more
+        # Leaving clears the timers the messaging invariants require.
+        if self.phase != "left":
             self._messaging.check()
         self.store.check()
         timer = self._timers.next
-        assert self.phase != "running" or timer is not None, "a running member waits for nothing"
+        assert self.phase != "running" or timer is not None, "a running member has no timer"
 
     # Broadcasts and queries.
 
     def broadcast(self, topic: str, payload: Any, now: int) -> int:
-        """Send an event to the users of all members, this one's included; its number.
+        """Send a user event to every member, including this member.
 
-        `ValueError` or `TypeError` for a topic or a payload that cannot be carried,
-        `TooManyEvents` while there is no room: `broadcast_wait` says for how long.
+        Returns:
+            The event's sequence number.
+
+        Raises:
+            ValueError: The topic or the payload is invalid or too large.
+            TypeError: The payload contains an unsupported type.
+            TooManyEvents: The send buffer is full. `broadcast_wait` returns the time to wait.
         """
         number = self._messaging.broadcast(topic, payload, now)
         self._settle(now)
         return number
 
     def broadcast_wait(self, now: int) -> int:
-        """How long until there is room for another event or query, in nanoseconds; usually 0."""
+        """Return the nanoseconds until another event or query can be sent, which is usually 0."""
         return self._broadcasts.wait(now)
 
     def query(
@@ -1014,44 +1139,63 @@ class Peer(NamedValues):
         where: Where | None = None,
         relays: int = 0,
     ) -> int:
-        """Ask the users of the members that `where` selects; the number of the query.
+        """Send a query to the members that match `where`.
 
-        Answers come as `QueryAnswered` until `QueryDone`, which comes when all have answered or
-        after `timeout` (ns). Each answer comes through so many `relays` besides. Without any, a
-        query that names its members goes to these alone. Errors are those of `broadcast`.
+        Each response produces a `QueryAnswered` effect. `QueryDone` follows when all selected
+        members have responded or the timeout expires.
+
+        Args:
+            topic: The topic, which selects the handler on each member.
+            payload: The value to pass to the handlers.
+            timeout: How long to collect responses, in nanoseconds.
+            now: The current time.
+            where: The filter. None selects all members.
+            relays: The number of members that also relay each response. If this is 0 and `where`
+                lists names, the query goes directly to those members and is not gossiped.
+
+        Returns:
+            The query's number, which appears in its effects.
+
+        Raises:
+            ValueError: An argument is invalid or too large.
+            TypeError: The payload contains an unsupported type.
+            TooManyEvents: The send buffer is full. `broadcast_wait` returns the time to wait.
         """
         number = self._messaging.query(topic, payload, timeout, now, where=where, relays=relays)
         self._settle(now)
         return number
 
     def answer(self, query: QueryId, payload: Any, now: int) -> bool:
-        """Answer a query, once. False when its time is up, or it has been answered.
+        """Respond to a query that arrived in a `QueryAsked` effect.
 
-        `ValueError` or `TypeError` for a payload that cannot be carried.
+        Returns:
+            False if the query has timed out or was already answered.
+
+        Raises:
+            ValueError: The payload is invalid or too large.
+            TypeError: The payload contains an unsupported type.
         """
         is_sent = self._messaging.answer(query, payload, now)
         self._settle(now)
         return is_sent
 
     def decline(self, query: QueryId, now: int) -> None:
-        """Say that no handler here answers this query, so that the asker need not wait."""
+        """Respond that this member has no handler for `query`, so the sender need not wait."""
         self._messaging.queries.answer(query, None, now)
         self._settle(now)
 
     def cancel_query(self, number: int) -> None:
-        """Forget a query of ours; answers to it are dropped."""
+        """Cancel this member's query `number`. Later responses are dropped."""
         self._messaging.queries.cancel(number)
 
     def user_counts(self) -> Mapping[str, int]:
-        """Counts of what became of events, queries and answers, by name."""
+        """Return the counters for user events, queries and responses, by name."""
         return self._messaging.counts()
 
-    # After each call.
+    # Deferred work and persistence.
 
     def _settle(self, now: int) -> None:
-        """Let the machines work that have something to do, push local writes, and persist what
-        changed.
-        """
+        """Run deferred component work, push local writes, and emit the records to persist."""
         store, work = self.store, self._work
         if self.phase != "left":
             if store.internal:
@@ -1059,11 +1203,13 @@ class Peer(NamedValues):
             if store.changed_rights:
                 work.add("rights")
             if work:
-                for machine, step in self._steps:
-                    if machine in work:
-                        work.discard(machine)  # before: it may have more to do after the next call
+                for component, step in self._steps:
+                    if component in work:
+                        # Discard first, so the step can schedule itself again.
+                        work.discard(component)
                         step(now)
-                if store.internal:  # some of them have written
+                # The steps may have written to internal maps.
+                if store.internal:
                     self.presences.refresh()
             if self._absences.unpublished and store.context:
                 self._absences.publish()
@@ -1080,30 +1226,30 @@ class Peer(NamedValues):
                 self._saving.append(self._unsaved)
                 self._unsaved = []
 
-    def _when_saved(self, do: Callable[[int], None], now: int) -> None:
-        """Do something when all that was kept until now is on the disk; at once without one."""
+    def _after_persist(self, callback: Callable[[int], None], now: int) -> None:
+        """Call `callback` once all records so far are durable, or now if persistence is off."""
         if self._persistence.durable:
-            self._unsaved.append(do)
+            self._unsaved.append(callback)
         else:
-            do(now)
+            callback(now)
 
     def saved(self, now: int) -> None:
-        """The records of the next `Persist` that `tells` are on the disk."""
-        for do in self._saving.popleft():
-            do(now)
+        """Confirm that the oldest outstanding `Persist` effect with `tells` set is durable."""
+        for callback in self._saving.popleft():
+            callback(now)
         self._settle(now)
 
     def use_shards(self, do: Callable[[Requests, int], None], now: int) -> None:
-        """Have something read or written in sharded maps."""
+        """Call `do` with the coordinator of the sharded maps and `now`, then run deferred work."""
         do(self.sharded, now)
         self._settle(now)
 
-    def _ask_for_clock(self, name: str) -> tuple[bytes, ...]:
-        """What to send with a probe of a member whose clock is not known."""
-        question = self._clock.ask(name)
-        return () if question is None else (self._coordinates.with_clock(question),)
+    def _clock_request_frames(self, name: str) -> tuple[bytes, ...]:
+        """Return the clock request to piggyback on a probe of `name`, if a reading is needed."""
+        request = self._clock.ask(name)
+        return () if request is None else (self._coordinates.with_clock(request),)
 
-    def _written(self) -> None:
+    def _on_store_write(self) -> None:
         if self.on_write is not None:
             self.on_write()
 
@@ -1111,8 +1257,8 @@ class Peer(NamedValues):
         """Return the number of members whose clocks count, or None while that is unknown."""
         return len(self._quorum.known_names()) if self._shared.readiness.ready else None
 
-    def _forget_boot(self, name: str) -> None:
-        """Drop what a member said before it went or restarted."""
+    def _forget_epoch(self, name: str) -> None:
+        """Discard the per-member state for `name`, which has failed, left or restarted."""
         self._replication.forget(name)
         self._anti_entropy.forget(name)
         self._coordinates.forget(name)
@@ -1122,7 +1268,7 @@ class Peer(NamedValues):
         self._admissions.forget(name)
 
     def _forget_recalled(self) -> None:
-        """Drop what an earlier run knew of members that have not been met since."""
+        """Discard the previous run's claims about members that have not been seen since."""
         for claim in self._membership.recalled.values():
             if claim.state is State.LEFT:
                 self._persistence.forget(claim.name)
@@ -1130,7 +1276,7 @@ class Peer(NamedValues):
 
 
 class _Exchange(Listener):
-    """Passes on what one machine of a peer tells to the others that it concerns."""
+    """Forwards each hook call to the components of the peer that depend on it."""
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
@@ -1138,7 +1284,8 @@ class _Exchange(Listener):
     def member_changed(self, event: MemberEvent) -> None:
         peer, name = self._peer, event.member.name
         peer._outbox.effects.append(event)
-        peer.ownership.forget()  # it may have other tags, which the version of the table omits
+        # Tag changes do not bump the table version, so invalidate these caches explicitly.
+        peer.ownership.forget()
         peer.shards.placement.forget()
         peer._quorum.member_changed(event.member)
         peer._messaging.on_member_event(event)
@@ -1147,10 +1294,10 @@ class _Exchange(Listener):
         peer._rights.member_changed(name)
         if isinstance(event, MemberJoined | MemberUpdated | MemberRecovered):
             known = peer._membership.get(name)
-            assert known is not None, "users were told of a member that is not listed"
+            assert known is not None, "member event for a member that is not listed"
             peer._persistence.remember(known)
         if isinstance(event, MemberJoined | MemberFailed | MemberLeft):
-            peer._forget_boot(name)
+            peer._forget_epoch(name)
 
     def has_left(self, gone: Claim) -> None:
         self._peer._persistence.depart(gone)
@@ -1158,7 +1305,7 @@ class _Exchange(Listener):
         self._peer._quorum.forget(gone.name)
 
     def is_forgotten(self, name: str) -> None:
-        self._peer._forget_boot(name)
+        self._peer._forget_epoch(name)
         self._peer._persistence.forget(name)
         self._peer._quorum.forget(name)
 
@@ -1169,8 +1316,8 @@ class _Exchange(Listener):
         self._peer._prober.challenge(known, claim, now)
 
     def has_rival(self, rival: Claim, now: int) -> bool:
-        spare_names = self._peer._spare_names
-        return spare_names is not None and spare_names.hear_of(rival, now)
+        auto_namer = self._peer._auto_namer
+        return auto_namer is not None and auto_namer.on_conflict_reported(rival, now)
 
     def has_our_key(self, other: Claim, now: int) -> None:
         self._peer._copies.hear_of(other, now)

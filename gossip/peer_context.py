@@ -1,4 +1,4 @@
-"""What all protocol machines of one member share."""
+"""The dependencies all protocol components of a member share."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from .effects import Readiness
 from .hooks import Listener, Work
 from .members.membership import Membership
-from .operator_warnings import Troubles
+from .operator_warnings import OperatorWarnings
 from .outbox import Outbox
 from .random_streams import RandomStreams
 from .timers import Timers
@@ -18,17 +18,17 @@ NOT_STARTED = Readiness(ready=False, reason="it has not started")
 
 @dataclass(slots=True, eq=False)
 class Shared:
-    """The first parameter of a machine."""
+    """Common dependencies and state, passed as the first argument to each component."""
 
     membership: Membership
     timing: Timing
     timers: Timers
     random: RandomStreams
     outbox: Outbox
-    troubles: Troubles
+    troubles: OperatorWarnings
     listener: Listener
     work: Work
     readiness: Readiness = NOT_STARTED
-    """Whether this member can be relied on: see `admission.py`."""
+    """Whether this member has joined and caught up. See `readiness.py`."""
     is_refused: bool = False
-    """Whether another member answered that it does not count this one."""
+    """Whether another member has rejected this member's admission request."""

@@ -1,7 +1,7 @@
-"""The random numbers of the protocol machines: each has a stream of its own.
+"""Independent random streams for the protocol components.
 
-All streams come from the one `Random` that a peer is given. One draw more in one machine, or one
-machine more, changes no draw of another, so the seeds of simulated runs stay good.
+All streams derive from the single `Random` that a peer is given. Adding a component, or a draw in
+one component, does not affect any other stream, so saved simulation seeds remain useful.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from random import Random
 
 
 class RandomStreams:
-    """Derives a stream of random numbers from a name."""
+    """Derives named random streams from one seed."""
 
     def __init__(self, random: Random) -> None:
         self._seed = random.randbytes(32)
 
     def stream(self, name: str) -> Random:
-        """The random numbers of the machine with this name, which no other one may have."""
+        """Return the stream for `name`, which must be unique to the calling component."""
         return Random(blake2b(name.encode(), key=self._seed).digest())

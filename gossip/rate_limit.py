@@ -1,4 +1,4 @@
-"""Rate limits: how often a member may ask this one for costly answers, and how often it refutes."""
+"""Rate limits on expensive requests from other members, and on this member's refutations."""
 
 from __future__ import annotations
 
@@ -6,18 +6,19 @@ from collections import OrderedDict
 
 from .timing import SECOND
 
-BURST = 64
-"""The most costly requests of a member at once: more than it ever has."""
+REQUEST_BURST = 64
+"""Maximum burst of expensive requests per sender. A correct member never reaches it."""
 
-PER_SECOND = 16
-"""The most costly requests of a member per second, in the long run."""
+REQUESTS_PER_SECOND = 16
+"""Maximum sustained rate of expensive requests per sender."""
 
 SOURCES_MAX = 8192
-"""The most members whose requests are counted; the one that asked longest ago is forgotten."""
+"""Maximum number of tracked senders. The least recently seen sender is evicted."""
 
 REFUTATIONS = 8
-"""The most refutations at once; after that there are two in each probe interval: far more than a
-member needs that is merely slow."""
+"""Maximum burst of refutations. The sustained rate is two per probe interval, far more than a slow
+member needs.
+"""
 
 
 class RateLimiter:
@@ -27,9 +28,9 @@ class RateLimiter:
         self._tokens: OrderedDict[str, tuple[float, int]] = OrderedDict()
 
     def allow(self, sender: str, now: int) -> bool:
-        """Whether a member may make one more request, which then counts."""
-        tokens, since = self._tokens.pop(sender, (float(BURST), now))
-        tokens = min(BURST, tokens + (now - since) * PER_SECOND / SECOND)
+        """Consume a token for `sender`, and return whether a token was available."""
+        tokens, since = self._tokens.pop(sender, (float(REQUEST_BURST), now))
+        tokens = min(REQUEST_BURST, tokens + (now - since) * REQUESTS_PER_SECOND / SECOND)
         allowed = tokens >= 1
         self._tokens[sender] = (tokens - allowed, now)
         if len(self._tokens) > SOURCES_MAX:
@@ -41,14 +42,16 @@ class RefutationLimit:
     """Limits how often this member refutes."""
 
     def __init__(self, probe_interval: int) -> None:
-        self._pause = probe_interval // 2
-        self._at: int | None = None
+        self._interval = probe_interval // 2
+        self._next_at: int | None = None
 
     def due(self, now: int) -> int:
-        """The earliest time of the next refutation; if that is now, it counts as made."""
-        spare = now - (REFUTATIONS - 1) * self._pause
-        at = spare if self._at is None else max(self._at, spare)
+        """Return the earliest time for the next refutation. If it is `now`, count the
+        refutation.
+        """
+        earliest = now - (REFUTATIONS - 1) * self._interval
+        at = earliest if self._next_at is None else max(self._next_at, earliest)
         if at > now:
             return at
-        self._at = at + self._pause
+        self._next_at = at + self._interval
         return now

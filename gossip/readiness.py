@@ -1,18 +1,21 @@
-"""Admission: when a member that has started can be relied on.
+"""Decides when a newly started member is ready.
 
-A member is *ready* when all others that run count it as alive, and all that they held when they
-said so has arrived. Only then may the next one be restarted: in a cluster without disks, a rollout
-that waits for less loses the data that has not been passed on yet. So a member that has started
-asks the others (`AdmissionRequest`) until each has answered.
+A member is *ready* once every other running member has *admitted* it, that is, confirmed it is
+listed as alive, and it has received all the data that those members had at that moment. A rolling
+restart must wait for readiness. In a cluster without disks, proceeding earlier loses data that has
+not been replicated yet. A new member therefore sends `AdmissionRequest` messages until each member
+has responded.
 
-Members that start together know only each other at first, and that is no cluster yet. So a member
-*waits* until one that no longer waits has admitted it, or until each of its join addresses has
-answered or been silent for `SILENT_AFTER`: then it may be the first of its cluster. When one of
-them has ended its wait, the others that it admitted have too. A process that cannot read what it is
-sent, because it has another secret or speaks another version, or that has this member's name, is
-not silent: a rollout with a mistaken setting stops there.
+Members that start together may at first know only each other, and must not mistake this group for
+the cluster. So a new member *waits* until it is admitted by a member that is no longer waiting, or
+until every seed address has responded or been silent for `SILENT_AFTER`. In the latter case it may
+be the first member of the cluster. When a member stops waiting, it releases the members it admitted
+in the meantime.
 
-Once ready, a member stays so until it leaves. What happens later is for the quorum view to tell.
+A seed does not count as silent if it has a different secret, an incompatible version or this
+member's name. A rollout with a wrong setting therefore stops at the first member.
+
+Once ready, a member stays ready until it leaves. Later problems show in the quorum view.
 """
 
 from __future__ import annotations
@@ -33,56 +36,60 @@ from .timing import MILLISECOND, SECOND
 from .wire.claims import encode_claim
 from .wire.messages import HASH_BYTES, Admission, AdmissionRequest, Buckets, encode_claims
 
-TOLD_OF = 4
-"""The most members that others hear of with the word that our wait is over: as many claims as
-usually fit into a datagram."""
+MAX_CLAIMS_PER_RELEASE = 4
+"""Maximum number of claims sent with the admission that releases a waiting member. This many
+usually fit in one datagram.
+"""
 
 UNANSWERED_AFTER = 10 * SECOND
-"""The time after which a member that has not answered is told as a trouble: longer than most
-crashed members are taken to run."""
+"""How long a member may ignore admission requests before a warning is emitted. Most crashed members
+are declared failed sooner.
+"""
 
-ASK_AGAIN = 100 * MILLISECOND
-"""The pause before members that have not answered are asked again; it doubles up to
-`ASK_AGAIN_MAX`."""
+RETRY_INTERVAL_NS = 100 * MILLISECOND
+"""Initial interval between admission requests. It doubles up to `MAX_RETRY_INTERVAL_NS`."""
 
-ASK_AGAIN_MAX = SECOND
+MAX_RETRY_INTERVAL_NS = SECOND
 
 ASKED_AT_ONCE = 8
-"""The most members that are asked at a time. Where fifty start together, each would otherwise ask
-all others before they have heard of it."""
+"""Maximum number of admission requests per round. If fifty members start together, each would
+otherwise contact all the rest before they have received its claim.
+"""
 
-ASKED_MAX = 64
-"""The most members that have to admit one that has started. In a larger cluster, any 64 know what
-the others know."""
+MAX_REQUIRED_ADMISSIONS = 64
+"""Maximum number of members that must admit a new member. In a larger cluster, any 64 members are a
+sufficient sample.
+"""
 
-CONTEXTS_MAX = ASKED_MAX
-"""The most causal contexts that are kept to be named by their hash."""
+CONTEXTS_MAX = MAX_REQUIRED_ADMISSIONS
+"""Maximum number of causal contexts that are cached by hash."""
 
 
-class Standing(IntEnum):
-    """What a member is to another one."""
+class AdmissionStatus(IntEnum):
+    """The responder's view of the member that requested admission."""
 
     UNKNOWN = 0
-    """Its claim has not arrived, or there was no room for it."""
+    """The requester's claim has not arrived, or the member table is full."""
     ADMITTED = 1
     GONE = 2
-    """It is taken for failed or departed."""
+    """The requester is listed as failed or left."""
     OUTRANKED = 3
-    """Another process has its name, or a later boot of it is known."""
+    """Another process has the requester's name, or a higher epoch is known for it."""
     ADMITTED_EARLY = 4
-    """It is admitted, by a member that waits for others itself. Releases before 0.3 ask again, as
-    after `UNKNOWN`."""
+    """The requester is admitted, but the responder is still waiting itself. Releases before 0.3
+    treat this status as `UNKNOWN` and retry.
+    """
 
 
 _REASONS = {
-    Standing.UNKNOWN: "{} does not know this member yet",
-    Standing.GONE: "{} takes this member for gone, which announces {}",
-    Standing.OUTRANKED: "{} knows another process with this member's name",
+    AdmissionStatus.UNKNOWN: "{} does not know this member yet",
+    AdmissionStatus.GONE: "{} considers this member, advertised at {}, to have failed or left",
+    AdmissionStatus.OUTRANKED: "{} knows another process with this member's name",
 }
 
 
-class Admissions:
-    """Asks to be admitted, and answers others that ask."""
+class ReadinessCheck:
+    """Requests admission for this member, and responds to the requests of other members."""
 
     def __init__(
         self,
@@ -92,98 +99,95 @@ class Admissions:
         replication: Replication,
         reconnect: Reconnect,
         lanes: Lanes,
-        yields: bool,
+        renames_on_conflict: bool,
     ) -> None:
-        """`yields` says whether this member takes another name when its own is taken, so that users
-        need not be told.
-        """
+        """Store the components. With `renames_on_conflict`, a name conflict needs no warning."""
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Admissions)
+        self._timers = shared.timers.scope(ReadinessCheck)
         self._random = shared.random.stream("admission")
         self._outbox = shared.outbox
         self._store = store
         self._replication = replication
         self._reconnect = reconnect
-        self._troubles = shared.troubles
+        self._warnings = shared.troubles
         self._lanes = lanes
-        self._yields = yields
+        self._renames_on_conflict = renames_on_conflict
         self._admitted: dict[str, tuple[int, CausalContext]] = {}
-        """Of each member that admitted us: its boot, and what it held."""
+        """The epoch and the causal context of each member that has admitted this member."""
         self._asked: dict[str, int] = {}
-        """The members that were asked, each with its boot, the latest last."""
-        self._refused: dict[str, Standing] = {}
+        """The epoch of each member that was sent a request, least recently contacted first."""
+        self._refused: dict[str, AdmissionStatus] = {}
         self._waits = True
-        """Whether there may be a cluster that we have not met."""
+        """Whether there may be an existing cluster this member has not reached yet."""
         self._admitted_early: dict[str, bytes] = {}
-        """The members that we admitted while we waited, and the hash of what we held then."""
-        self._open_until = 0
-        """Until when there may be addresses to call that are not known yet, or a process that
-        answers and does not take us in."""
-        self._refusal = ""
-        """Why that process does not."""
-        self._began = 0
-        """When we started."""
-        self._calls = False
-        """Whether there was an address to call."""
-        self._pause = ASK_AGAIN
-        self._looked: tuple[object, ...] = ()
-        """The versions of the member table and of the data, and the latest answer to a call, that
-        were looked at last."""
+        """The members admitted while waiting, each with the local data hash at that time."""
+        self._wait_until = 0
+        """The wait lasts at least until this time, because more seeds may be resolved or because a
+        seed has rejected this member.
+        """
+        self._rejection_reason = ""
+        self._started_at = 0
+        self._has_seeds = False
+        self._retry_interval = RETRY_INTERVAL_NS
+        self._last_checked: tuple[object, ...] = ()
+        """The inputs of the last check in `settle`, which is skipped if they have not changed."""
         self._contexts: dict[bytes, CausalContext] = {}
-        """The contexts that members sent, by hash: most hold the same."""
+        """Received causal contexts by hash. Most members have the same context."""
 
     def start(self, now: int, *, is_open: bool) -> None:
-        """Begin to ask; `is_open` says whether some addresses to call are not known yet."""
-        self._began = now
-        self._open_until = now + SILENT_AFTER if is_open else now
-        self._calls = is_open or bool(self._reconnect.awaited(now))
-        self._again(now)
+        """Start requesting admission. `is_open` means that more seeds are still being resolved."""
+        self._started_at = now
+        self._wait_until = now + SILENT_AFTER if is_open else now
+        self._has_seeds = is_open or bool(self._reconnect.awaited(now))
+        self._retry(now)
 
     def on_addresses(self, now: int, *, is_open: bool) -> None:
-        """There are other addresses to call."""
-        if not is_open and not self._refusal:
-            self._open_until = now
+        """Re-evaluate readiness after the seed addresses have changed."""
+        if not is_open and not self._rejection_reason:
+            self._wait_until = now
         if not self._shared.readiness.ready:
-            self._judge(now)
+            self._evaluate(now)
 
     def on_notice(self, source: Address, now: int) -> None:
-        """A process at this address cannot read what we send."""
-        self._is_refused(f"{source} answers, and cannot read what this member sends", now)
+        """Extend the wait, because the process at `source` cannot decrypt this member's
+        datagrams.
+        """
+        self._record_rejection(f"{source} answers, and cannot read what this member sends", now)
 
-    def on_namesake(self, source: Address, now: int) -> None:
-        """A process at this address has our name, and had it first."""
-        self._is_refused(f"{source} has this member's name", now)
+    def on_name_conflict(self, source: Address, now: int) -> None:
+        """Extend the wait, because an older process at `source` has this member's name."""
+        self._record_rejection(f"{source} has this member's name", now)
 
-    def _is_refused(self, reason: str, now: int) -> None:
-        self._refusal, self._open_until = reason, now + SILENT_AFTER
+    def _record_rejection(self, reason: str, now: int) -> None:
+        self._rejection_reason, self._wait_until = reason, now + SILENT_AFTER
 
     def forget(self, name: str) -> None:
-        """A member is gone or restarted: what it held need not arrive any more."""
+        """Stop waiting for the data of the member `name`, which has failed, left or restarted."""
         self._admitted.pop(name, None)
         self._admitted_early.pop(name, None)
-        self._refuse(name, None)
+        self._set_rejection(name, None)
 
-    def _refuse(self, name: str, standing: Standing | None) -> None:
-        """Note what we are to a member that does not admit us; None where it does, or is gone."""
+    def _set_rejection(self, name: str, status: AdmissionStatus | None) -> None:
+        """Record why the member `name` rejected this member, or clear the rejection with None."""
         self._refused.pop(name, None)
-        if standing is not None:
-            self._refused[name] = standing
-        said = self._refused.values()
-        self._shared.is_refused = Standing.GONE in said or Standing.OUTRANKED in said
+        if status is not None:
+            self._refused[name] = status
+        statuses = self._refused.values()
+        self._shared.is_refused = (
+            AdmissionStatus.GONE in statuses or AdmissionStatus.OUTRANKED in statuses
+        )
 
     def renamed(self, now: int) -> None:
-        """This member has another name: those that admitted the former one have to admit it."""
+        """Restart the check after a rename, because earlier admissions were for the old name."""
         if not self._shared.readiness.ready:
             self._admitted, self._refused, self._asked = {}, {}, {}
             self._shared.is_refused = False
-            self._pause = ASK_AGAIN
-            self._again(now)
+            self._retry_interval = RETRY_INTERVAL_NS
+            self._retry(now)
 
     def settle(self, now: int) -> None:
-        """After each call of the peer: ask members that are new, and see whether the data that is
-        waited for has arrived.
-        """
+        """Send requests to newly discovered members, and check whether the awaited data arrived."""
         if self._shared.readiness.ready or "admission" not in self._timers:
             return
         self._shared.work.add("admission")
@@ -193,59 +197,65 @@ class Admissions:
             self._reconnect.latest_answer,
             self._lanes.is_acquiring,
         )
-        if known != self._looked:
-            self._looked = known
-            wanted = min(len(self._membership.others()), ASKED_MAX)
+        if known != self._last_checked:
+            self._last_checked = known
+            wanted = min(len(self._membership.others()), MAX_REQUIRED_ADMISSIONS)
             if wanted - len(self._admitted) > ASKED_AT_ONCE:
-                self._awaited(now)
-                return  # many are open, and `_again` asks them
-            open_ = self._open()
-            if len(open_) <= ASKED_AT_ONCE:  # in a larger cluster, our claim gets there first
-                self._ask([other for other in open_ if self._asked.get(other.name) != other.epoch])
-            self._judge(now)
+                self._wait_reason(now)
+                # Too many admissions are pending, so leave the requests to `_retry`.
+                return
+            pending = self._pending()
+            # If many members are pending, wait, so that gossip delivers this member's claim first.
+            if len(pending) <= ASKED_AT_ONCE:
+                self._send_requests(
+                    [other for other in pending if self._asked.get(other.name) != other.epoch]
+                )
+            self._evaluate(now)
 
-    def _again(self, now: int) -> None:
-        """Ask some members that have not admitted this one, those first that were not asked for
-        longest.
-        """
-        self._judge(now)
+    def _retry(self, now: int) -> None:
+        """Send a round of requests, starting with the least recently contacted members."""
+        self._evaluate(now)
         if not self._shared.readiness.ready:
             self._shared.work.add("admission")
-            turns = {name: turn for turn, name in enumerate(self._asked)}
-            open_ = sorted(self._open(), key=lambda other: turns.get(other.name, -1))
-            early = self._chosen() if self._waits else []  # they may have ended their wait
-            early = sorted(early, key=lambda other: turns.get(other.name, -1))
-            self._ask((open_ or early)[:ASKED_AT_ONCE])
+            order = {name: position for position, name in enumerate(self._asked)}
+            pending = sorted(self._pending(), key=lambda other: order.get(other.name, -1))
+            # Members that have already responded may have stopped waiting since.
+            early = self._required() if self._waits else []
+            early = sorted(early, key=lambda other: order.get(other.name, -1))
+            self._send_requests((pending or early)[:ASKED_AT_ONCE])
             others = self._membership.others()
-            if len(others) > ASKED_AT_ONCE:  # where many start together, some have met more
+            # When many members start together, a table sync finds those not yet known here.
+            if len(others) > ASKED_AT_ONCE:
                 buckets = Buckets(self._membership.bucket_hashes())
-                first = now - self._began < 2 * ASK_AGAIN
+                first = now - self._started_at < 2 * RETRY_INTERVAL_NS
                 met = self._membership.get(self._reconnect.latest_answer[0]) if first else None
                 self._outbox.send_message(met or self._random.choice(others), buckets)
-            silent = [o.name for o in open_ if o.name in turns and o.name not in self._refused]
-            if silent and now - self._began >= UNANSWERED_AFTER:
-                self._tell_unreached(silent[0], now)
-            self._timers.set("admission", now + self._pause, self._again)
-            if len(open_) <= ASKED_AT_ONCE:
-                self._pause = min(2 * self._pause, ASK_AGAIN_MAX)
+            silent = [o.name for o in pending if o.name in order and o.name not in self._refused]
+            if silent and now - self._started_at >= UNANSWERED_AFTER:
+                self._warn_unreachable(silent[0], now)
+            self._timers.set("admission", now + self._retry_interval, self._retry)
+            if len(pending) <= ASKED_AT_ONCE:
+                self._retry_interval = min(2 * self._retry_interval, MAX_RETRY_INTERVAL_NS)
 
-    def _tell_unreached(self, name: str, now: int) -> None:
-        """Tell that a member does not reach us. Acks go to where a probe came from, but admissions
-        to the address that we announce.
+    def _warn_unreachable(self, name: str, now: int) -> None:
+        """Warn that the member `name` cannot reach this member's advertised address.
+
+        Probes can still succeed, because acks go to the source address of the probe, whereas
+        admissions go to the advertised address.
         """
-        self._troubles.tell("unreached", now, self._membership.me.address, name)
+        self._warnings.tell("unreached", now, self._membership.me.address, name)
 
-    def _ask(self, others: list[Claim]) -> None:
-        known = next(reversed(self._contexts), NONE)
+    def _send_requests(self, others: list[Claim]) -> None:
+        known = next(reversed(self._contexts), NO_CONTEXT_HASH)
         for other in others:
             self._asked.pop(other.name, None)
             self._asked[other.name] = other.epoch
             self._outbox.send_message(other, AdmissionRequest(known))
 
-    def _judge(self, now: int) -> None:
-        """Find out whether this member is ready."""
-        awaited = self._awaited(now)
-        reason = self._missing() or awaited
+    def _evaluate(self, now: int) -> None:
+        """Update the readiness status, and notify the peer when the member becomes ready."""
+        awaited = self._wait_reason(now)
+        reason = self._pending_reason() or awaited
         if not reason and self._lanes.acquire(now):
             reason = "it is inheriting a counter lane"
         if reason:
@@ -254,112 +264,120 @@ class Admissions:
         alone = not self._membership.others()
         reason = "no other member answered" if alone else ""
         self._shared.readiness = Readiness(ready=True, reason=reason)
-        if alone and self._calls:
-            self._troubles.tell("alone", now)
+        if alone and self._has_seeds:
+            self._warnings.tell("alone", now)
         self._timers.stop("admission")
         self._shared.listener.we_are_ready()
         self._admitted, self._refused, self._contexts, self._asked = {}, {}, {}, {}
         self._shared.is_refused = False
 
-    def _awaited(self, now: int) -> str:
-        """Why this member waits for others that it has not met; empty when it does not."""
+    def _wait_reason(self, now: int) -> str:
+        """Return why this member is still waiting for its seeds, or end the wait and return ""."""
         if self._waits:
             addresses = self._reconnect.awaited(now)
-            if now < self._open_until or addresses:
+            if now < self._wait_until or addresses:
                 if addresses and self._membership.others():
-                    return self._refusal or f"{addresses[0]} has not answered yet"
-                return self._refusal or "no other member has answered yet"
+                    return self._rejection_reason or f"{addresses[0]} has not answered yet"
+                return self._rejection_reason or "no other member has answered yet"
             self._end_wait()
         return ""
 
     def _end_wait(self) -> None:
-        """Wait no longer, and tell those that we admitted meanwhile."""
+        """Stop waiting, and release the members that were admitted during the wait."""
         self._waits = False
         held = self._replication.hash()
-        # Those may not have heard of the members that ended our wait, and need to be admitted by
-        # them too.
+        # The released members must also be admitted by the members that ended this wait, and may
+        # not know them yet.
         met = [
             other for other in self._membership.others() if other.name not in self._admitted_early
         ]
-        news = [encode_claims([encode_claim(other) for other in met[:TOLD_OF]])] if met else []
-        for name, told in self._admitted_early.items():
+        claims = (
+            [encode_claims([encode_claim(other) for other in met[:MAX_CLAIMS_PER_RELEASE]])]
+            if met
+            else []
+        )
+        for name, earlier_hash in self._admitted_early.items():
             known = self._membership.get(name)
             if known is not None and known.state.running:
-                context = b"" if told == held else self._store.summary()
-                admission = Admission(int(Standing.ADMITTED), held, context)
-                self._outbox.send_message(known, admission, *news)
+                context = b"" if earlier_hash == held else self._store.summary()
+                admission = Admission(int(AdmissionStatus.ADMITTED), held, context)
+                self._outbox.send_message(known, admission, *claims)
         self._admitted_early = {}
 
-    def _missing(self) -> str:
-        """Why a member that knows others is not ready; empty when it is."""
-        open_ = self._open()
-        for other in open_:
-            standing = self._refused.get(other.name)
-            if standing is not None:
-                return _REASONS[standing].format(other.name, self._membership.me.address)
-        if open_:
-            return f"{open_[0].name} has not answered yet"
+    def _pending_reason(self) -> str:
+        """Return which admission or data is still missing, or "" if nothing is."""
+        pending = self._pending()
+        for other in pending:
+            status = self._refused.get(other.name)
+            if status is not None:
+                return _REASONS[status].format(other.name, self._membership.me.address)
+        if pending:
+            return f"{pending[0].name} has not answered yet"
         for name, (_, context) in self._admitted.items():
             if not self._store.context.covers(context):
                 return f"data that {name} holds has not arrived yet"
         return ""
 
-    def _open(self) -> list[Claim]:
-        """The members that have to admit this one, and have not."""
+    def _pending(self) -> list[Claim]:
+        """Return the required members that have not admitted this member yet."""
         admitted = self._admitted
-        return [o for o in self._chosen() if admitted.get(o.name, (None,))[0] != o.epoch]
+        return [o for o in self._required() if admitted.get(o.name, (None,))[0] != o.epoch]
 
-    def _chosen(self) -> list[Claim]:
-        """The members that have to admit this one; in a large cluster, each has others."""
+    def _required(self) -> list[Claim]:
+        """Return the members that must admit this member: all, or a sample in a large cluster."""
         others = self._membership.others()
-        if len(others) <= ASKED_MAX:
+        if len(others) <= MAX_REQUIRED_ADMISSIONS:
             return others
         me = self._membership.me.name
-        return sorted(others, key=lambda other: _rank(me, other.name))[:ASKED_MAX]
+        return sorted(others, key=lambda other: _rank(me, other.name))[:MAX_REQUIRED_ADMISSIONS]
 
     # Messages.
 
-    def on_request(self, request: AdmissionRequest, back: Recipient, epoch: int) -> None:
-        """Tell a member what it is to this one, and what this one holds."""
-        known = self._membership.get(back.name)
+    def on_request(self, request: AdmissionRequest, reply_to: Recipient, epoch: int) -> None:
+        """Respond with the requester's admission status and the local causal context."""
+        known = self._membership.get(reply_to.name)
         if known is None or known.epoch < epoch:
-            standing = Standing.UNKNOWN
+            status = AdmissionStatus.UNKNOWN
         elif known.epoch > epoch:
-            standing = Standing.OUTRANKED
+            status = AdmissionStatus.OUTRANKED
         else:
-            standing = Standing.ADMITTED if known.state.running else Standing.GONE
+            status = AdmissionStatus.ADMITTED if known.state.running else AdmissionStatus.GONE
         held = self._replication.hash()
         if known is None:
-            self._outbox.send_message(back, Admission(int(standing), held, b""))
+            self._outbox.send_message(reply_to, Admission(int(status), held, b""))
             return
-        if standing is not Standing.ADMITTED:  # it may refute, or take another name
-            self._outbox.send_about(back, known, Admission(int(standing), held, b""))
+        # Include the claim, so the requester can refute it or rename itself.
+        if status is not AdmissionStatus.ADMITTED:
+            self._outbox.send_about(reply_to, known, Admission(int(status), held, b""))
             return
-        # To the member's own address: a replayed request must not aim a context at a third party.
+        # Respond to the advertised address, so a replayed request cannot direct a large
+        # response at a third party.
         context = b"" if request.known == held else self._store.summary()
         if self._waits:
-            standing = Standing.ADMITTED_EARLY
-            self._admitted_early[back.name] = held
-        self._outbox.send_message(known, Admission(int(standing), held, context))
+            status = AdmissionStatus.ADMITTED_EARLY
+            self._admitted_early[reply_to.name] = held
+        self._outbox.send_message(known, Admission(int(status), held, context))
 
     def on_admission(self, admission: Admission, sender: str, epoch: int, now: int) -> None:
-        """A member has answered."""
+        """Process the response to an admission request."""
         known = self._membership.get(sender)
         if self._shared.readiness.ready or known is None or known.epoch != epoch:
             return
         if not known.state.running:
-            return  # what it held may never arrive
-        if admission.standing not in (Standing.ADMITTED, Standing.ADMITTED_EARLY):
+            # The data of a failed member may never arrive, so do not wait for it.
+            return
+        if admission.standing not in (AdmissionStatus.ADMITTED, AdmissionStatus.ADMITTED_EARLY):
             try:
-                standing = Standing(admission.standing)
-            except ValueError:  # of a later version
-                standing = Standing.UNKNOWN
-            self._refuse(sender, standing)
-            yields = standing is Standing.OUTRANKED and self._yields
-            if standing is Standing.GONE:
-                self._tell_unreached(sender, now)
-            elif standing is Standing.OUTRANKED and not yields:
-                self._troubles.tell("not admitted", now, known.address, sender)
+                status = AdmissionStatus(admission.standing)
+            # A later protocol version may define more statuses.
+            except ValueError:
+                status = AdmissionStatus.UNKNOWN
+            self._set_rejection(sender, status)
+            renames_on_conflict = status is AdmissionStatus.OUTRANKED and self._renames_on_conflict
+            if status is AdmissionStatus.GONE:
+                self._warn_unreachable(sender, now)
+            elif status is AdmissionStatus.OUTRANKED and not renames_on_conflict:
+                self._warnings.tell("not admitted", now, known.address, sender)
             return
         if admission.context:
             held = self._replication.learn(sender, epoch, admission.context, now)
@@ -367,19 +385,21 @@ class Admissions:
             if len(self._contexts) > CONTEXTS_MAX:
                 del self._contexts[next(iter(self._contexts))]
         elif admission.held not in self._contexts:
-            return  # that one is forgotten: the next request asks for it
-        self._refuse(sender, None)
+            # The context was evicted from the cache. The next request fetches it again.
+            return
+        self._set_rejection(sender, None)
         self._admitted[sender] = epoch, self._contexts[admission.held]
-        if self._waits and admission.standing == Standing.ADMITTED:
+        if self._waits and admission.standing == AdmissionStatus.ADMITTED:
             self._end_wait()
-        self._looked = ()  # judge after the rest of the datagram, which may tell of more members
+        # Evaluate in `settle`, because the rest of the datagram may announce more members.
+        self._last_checked = ()
 
 
 @lru_cache(HOSTS)
 def _rank(me: str, other: str) -> bytes:
-    """The place of another member in the order in which this one wants to be admitted."""
+    """Return the rank of `other` in the sample for `me`. Each member gets a different sample."""
     return blake2b(f"{me}\0{other}".encode()).digest()
 
 
-NONE = bytes(HASH_BYTES)
-"""The hash that no context has."""
+NO_CONTEXT_HASH = bytes(HASH_BYTES)
+"""A placeholder that matches no causal context."""

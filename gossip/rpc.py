@@ -1,11 +1,12 @@
-"""Calls: one member asks another one, which replies once.
+"""At-most-once request/response between two members.
 
-A call is sent again, at ever longer pauses, until the reply is there or its time is up. Who has
-replied keeps the reply, and sends it again when the call comes again. So nothing is acknowledged,
-loss loses nothing, and each call is carried out at most once.
+The caller retransmits a request with exponential backoff until the response arrives or the deadline
+passes. The responder caches its response and resends it for duplicate requests. This tolerates loss
+without separate acknowledgements, and executes each request at most once.
 
-Calls and replies may be as large as values. A large call is not sent again as a whole: its caller
-asks for the reply (`Called`), and also says with that when it has a large one.
+Requests and responses can be as large as stored values, and are then sent in chunks. Instead of
+retransmitting a large request, the caller polls with a `Called` message. It uses the same message
+to acknowledge a large response.
 """
 
 from __future__ import annotations
@@ -28,29 +29,31 @@ from coterie.gossip.wire.user_messages import (
 )
 
 MAX_TAKEN = 8192
-"""The most calls of others that are remembered; beyond that the oldest is forgotten."""
+"""Maximum number of entries in the response cache. The oldest entry is evicted first."""
 
-MAX_TAKEN_BYTES = 128 * 1024 * 1024
-"""The same for the bytes of the replies to them."""
+MAX_CACHED_RESPONSE_BYTES = 128 * 1024 * 1024
+"""Maximum total size of the cached responses."""
 
-LARGE_KEPT = 10 * SECOND
-"""So long a large reply can be fetched at least, whatever the time of its call was."""
+LARGE_RESPONSE_TTL_NS = 10 * SECOND
+"""Minimum time for which a chunked response stays available, regardless of the request's
+timeout.
+"""
 
-LONGEST_PAUSE = 8
-"""The longest pause before a call is sent again, in gossip intervals. The first is a quarter."""
+MAX_BACKOFF_INTERVALS = 8
+"""Maximum retry interval, in gossip intervals. The backoff starts at a quarter of an interval."""
 
-Then = Callable[[bytes | None, int], None]
-"""Gets the reply to a call, or None when there was none in time; and the time."""
+ResponseCallback = Callable[[bytes | None, int], None]
+"""Receives the response body, or None after a timeout, and the current time."""
 
 
 class Answer(Protocol):
-    """Replies to a call, the first time that it is called."""
+    """Sends the response to a request. Only the first call has an effect."""
 
     def __call__(self, body: bytes, now: int) -> None: ...
 
 
 class Handler(Protocol):
-    """Carries out calls of one kind: `body` says what `caller` wants, who waits `until` then."""
+    """Executes requests of one kind. The `caller` waits for `answer` until the time `until`."""
 
     def __call__(
         self, caller: Claim, body: bytes, until: int, answer: Answer, now: int, /
@@ -58,34 +61,34 @@ class Handler(Protocol):
 
 
 @dataclass(slots=True)
-class Sent:
-    """A call of ours."""
+class PendingRpc:
+    """An outgoing request that has no response yet."""
 
     to: str
-    boot: int
+    epoch: int
     frame: bytes
     until: int
     latest: int
-    """So long it goes on while something large is on its way."""
-    patience: int
-    """How long it goes on when nothing is."""
-    then: Then
-    pause: int
-    parcel: int = 0
-    """The number of the chunks in which a large one travels."""
+    """The hard deadline, up to which a chunked transfer in progress extends `until`."""
+    timeout: int
+    """The time allowed without progress."""
+    then: ResponseCallback
+    backoff: int
+    transfer: int = 0
+    """The transfer number if the request is chunked, otherwise 0."""
 
 
 @dataclass(slots=True)
-class Taken:
-    """A call of another member, and our reply to it, once there is one."""
+class CachedResponse:
+    """An incoming request, and its response once the handler has produced it."""
 
     until: int
     frame: bytes = b""
-    parcel: int = 0
+    transfer: int = 0
 
 
 class Calls:
-    """The calls of one member, and those that it carries out."""
+    """Sends this member's requests, and serves the requests of other members."""
 
     def __init__(self, shared: Shared) -> None:
         self._membership = shared.membership
@@ -93,140 +96,158 @@ class Calls:
         self._timers = shared.timers.scope(Calls)
         self._outbox = shared.outbox
         self.handlers: dict[int, Handler] = {}
-        """By kind."""
+        """The handler for each request kind."""
         self._number = 0
-        self._sent: dict[int, Sent] = {}
-        self._taken: OrderedDict[tuple[str, int, int], Taken] = OrderedDict()
-        """By the caller, its boot, and the number of the call."""
+        self._sent: dict[int, PendingRpc] = {}
+        self._taken: OrderedDict[tuple[str, int, int], CachedResponse] = OrderedDict()
+        """The response cache, keyed by the caller's name, its epoch and the request number."""
         self._taken_bytes = 0
 
     def call(
-        self, to: Claim, kind: int, body: bytes, until: int, now: int, then: Then, latest: int = 0
+        self,
+        to: Claim,
+        kind: int,
+        body: bytes,
+        until: int,
+        now: int,
+        then: ResponseCallback,
+        latest: int = 0,
     ) -> int:
-        """Call another member; the number of the call. `then` is called once, unless it is
-        cancelled. While a large call or reply is on its way, the time begins anew until `latest`.
+        """Send a request to the member `to`, and return the request number.
+
+        Args:
+            to: The member to call. A restarted member does not get the request.
+            kind: Selects the handler.
+            body: The request payload.
+            until: The deadline.
+            now: The current time.
+            then: Called once with the result, unless the request is cancelled.
+            latest: While a chunked request or response makes progress, the deadline is extended up
+                to this time.
         """
         self._number += 1
         frame = encode_user(Call(self._number, kind, (until - now) // MILLISECOND, body))
-        pause = self._timing.gossip_interval // 4
-        sent = Sent(to.name, to.epoch, frame, until, latest, until - now, then, pause)
-        self._sent[self._number] = sent
-        self._send(self._number, sent, now)
+        backoff = self._timing.gossip_interval // 4
+        pending = PendingRpc(to.name, to.epoch, frame, until, latest, until - now, then, backoff)
+        self._sent[self._number] = pending
+        self._send(self._number, pending, now)
         return self._number
 
     def cancel(self, number: int) -> None:
-        """Send a call no more, and forget its reply."""
-        sent = self._sent.pop(number, None)
-        if sent is not None:
+        """Stop retransmitting the request `number`, and ignore its response."""
+        pending = self._sent.pop(number, None)
+        if pending is not None:
             self._timers.stop(("call", number))
-            self._outbox.chunks.forget(sent.parcel)
+            self._outbox.chunks.forget(pending.transfer)
 
-    def _send(self, number: int, sent: Sent, now: int) -> None:
-        to = self._membership.get(sent.to)
-        if to is not None and to.epoch == sent.boot:
-            if sent.parcel:
-                self._outbox.chunks.urge(sent.parcel)
+    def _send(self, number: int, pending: PendingRpc, now: int) -> None:
+        to = self._membership.get(pending.to)
+        if to is not None and to.epoch == pending.epoch:
+            if pending.transfer:
+                self._outbox.chunks.urge(pending.transfer)
                 self._outbox.send(to, encode_user(Called(number, 0)))
             else:
-                sent.parcel = self._deliver(to, sent.frame)
-        at = min(now + sent.pause, sent.until)
-        sent.pause = min(2 * sent.pause, LONGEST_PAUSE * self._timing.gossip_interval)
-        self._timers.set(("call", number), at, partial(self._again, number))
+                pending.transfer = self._deliver(to, pending.frame)
+        at = min(now + pending.backoff, pending.until)
+        pending.backoff = min(
+            2 * pending.backoff, MAX_BACKOFF_INTERVALS * self._timing.gossip_interval
+        )
+        self._timers.set(("call", number), at, partial(self._retry, number))
 
     def _deliver(self, to: Claim, frame: bytes) -> int:
-        """Send a frame; the number of its chunks, if it is large."""
+        """Send `frame`. Return the transfer number if it is chunked, otherwise 0."""
         if len(frame) > self._outbox.room:
             return self._outbox.chunks.ship(to, frame, lasts=True)
         self._outbox.send(to, frame)
         return 0
 
-    def _again(self, number: int, now: int) -> None:
-        sent = self._sent[number]
-        if now < sent.latest and self._moves(sent):
-            sent.until = min(now + sent.patience, sent.latest)
-        if now < sent.until:
-            self._send(number, sent, now)
+    def _retry(self, number: int, now: int) -> None:
+        pending = self._sent[number]
+        if now < pending.latest and self._is_progressing(pending):
+            pending.until = min(now + pending.timeout, pending.latest)
+        if now < pending.until:
+            self._send(number, pending, now)
         else:
             self.cancel(number)
-            sent.then(None, now)
+            pending.then(None, now)
 
-    def _moves(self, sent: Sent) -> bool:
-        """Whether a part of a large call or of its reply has arrived of late."""
+    def _is_progressing(self, pending: PendingRpc) -> bool:
+        """Return whether a chunked request or response has made progress recently."""
         chunks = self._outbox.chunks
-        return chunks.is_arriving(sent.to) or chunks.is_wanted(sent.parcel)
+        return chunks.is_arriving(pending.to) or chunks.is_wanted(pending.transfer)
 
     # Messages.
 
     def take(self, message: UserMessage, sender: Claim, now: int) -> None:
-        """Handle a `Call`, a `Called` or a `Reply`."""
+        """Handle a request, a poll or a response."""
         match message:
             case Call():
-                self._on_call(message, sender, now)
+                self._on_request(message, sender, now)
             case Called():
-                self._on_called(message, sender)
+                self._on_poll(message, sender)
             case Reply():
-                sent = self._sent.get(message.number)
+                pending = self._sent.get(message.number)
                 if len(message.body) > self._outbox.room:
                     self._outbox.send(sender, encode_user(Called(message.number, 1)))
-                if sent is not None and sent.to == sender.name:
+                if pending is not None and pending.to == sender.name:
                     self.cancel(message.number)
-                    sent.then(message.body, now)
+                    pending.then(message.body, now)
 
-    def _on_call(self, call: Call, caller: Claim, now: int) -> None:
-        key = caller.name, caller.epoch, call.number
+    def _on_request(self, request: Call, caller: Claim, now: int) -> None:
+        key = caller.name, caller.epoch, request.number
         if key in self._taken:
-            self._reply_again(self._taken[key], caller)
-        elif call.kind in self.handlers:
-            until = now + call.timeout * MILLISECOND
-            self._taken[key] = Taken(until)
-            self._make_room(now)
-            self.handlers[call.kind](caller, call.body, until, partial(self._reply, key), now)
+            self._resend_response(self._taken[key], caller)
+        elif request.kind in self.handlers:
+            until = now + request.timeout * MILLISECOND
+            self._taken[key] = CachedResponse(until)
+            self._evict(now)
+            self.handlers[request.kind](caller, request.body, until, partial(self._reply, key), now)
 
-    def _on_called(self, called: Called, caller: Claim) -> None:
-        key = caller.name, caller.epoch, called.number
-        taken = self._taken.get(key)
-        if taken is not None and called.has_reply:
-            self._forget(taken)
-        elif taken is not None:
-            self._reply_again(taken, caller)
+    def _on_poll(self, poll: Called, caller: Claim) -> None:
+        key = caller.name, caller.epoch, poll.number
+        cached = self._taken.get(key)
+        if cached is not None and poll.has_reply:
+            self._drop_response(cached)
+        elif cached is not None:
+            self._resend_response(cached, caller)
 
     def _reply(self, key: tuple[str, int, int], body: bytes, now: int) -> None:
-        taken, caller = self._taken.get(key), self._membership.get(key[0])
-        if taken is None or taken.frame or now >= taken.until:
+        cached, caller = self._taken.get(key), self._membership.get(key[0])
+        if cached is None or cached.frame or now >= cached.until:
             return
-        taken.frame = encode_user(Reply(key[2], body))
-        self._taken_bytes += len(taken.frame)
+        cached.frame = encode_user(Reply(key[2], body))
+        self._taken_bytes += len(cached.frame)
         if caller is not None and caller.epoch == key[1]:
-            taken.parcel = self._deliver(caller, taken.frame)
-        if taken.parcel:
-            taken.until = max(taken.until, now + LARGE_KEPT)
+            cached.transfer = self._deliver(caller, cached.frame)
+        if cached.transfer:
+            cached.until = max(cached.until, now + LARGE_RESPONSE_TTL_NS)
             self._taken.move_to_end(key)
-        self._make_room(now)
+        self._evict(now)
 
-    def _reply_again(self, taken: Taken, caller: Claim) -> None:
-        if taken.parcel:
-            self._outbox.chunks.urge(taken.parcel)
-        elif taken.frame:
-            taken.parcel = self._deliver(caller, taken.frame)
+    def _resend_response(self, cached: CachedResponse, caller: Claim) -> None:
+        if cached.transfer:
+            self._outbox.chunks.urge(cached.transfer)
+        elif cached.frame:
+            cached.transfer = self._deliver(caller, cached.frame)
 
-    def _make_room(self, now: int) -> None:
-        """Forget calls whose time is up, and the oldest ones if there are too many."""
+    def _evict(self, now: int) -> None:
+        """Evict expired entries, and the oldest entries while the cache is over its limits."""
         while self._taken:
             key, oldest = next(iter(self._taken.items()))
-            is_full = len(self._taken) > MAX_TAKEN or self._taken_bytes > MAX_TAKEN_BYTES
+            is_full = len(self._taken) > MAX_TAKEN or self._taken_bytes > MAX_CACHED_RESPONSE_BYTES
             if now < oldest.until and not is_full:
                 break
-            self._forget(oldest)
+            self._drop_response(oldest)
             del self._taken[key]
 
-    def _forget(self, taken: Taken) -> None:
-        """Drop a reply; the call is remembered."""
-        self._outbox.chunks.forget(taken.parcel)
-        self._taken_bytes -= len(taken.frame)
-        taken.frame, taken.parcel = b"", 0
+    def _drop_response(self, cached: CachedResponse) -> None:
+        """Free the response but keep its entry, so a duplicate request is not executed."""
+        self._outbox.chunks.forget(cached.transfer)
+        self._taken_bytes -= len(cached.frame)
+        cached.frame, cached.transfer = b"", 0
 
     def check(self) -> None:
-        assert len(self._taken) <= MAX_TAKEN, "too many calls are remembered"
-        assert self._taken_bytes == sum(len(taken.frame) for taken in self._taken.values())
+        assert len(self._taken) <= MAX_TAKEN, "the response cache exceeds its limit"
+        assert self._taken_bytes == sum(len(cached.frame) for cached in self._taken.values())
         for number in self._sent:
-            assert ("call", number) in self._timers, "a call that never ends"
+            assert ("call", number) in self._timers, "a pending request has no timer"

@@ -1,8 +1,8 @@
-"""Smoothed round trips to each member, and the time-outs that follow from them.
+"""Smoothed round-trip times (RTTs) per member, and the probe timeouts derived from them.
 
-The time-out of a member is its smoothed round trip plus four times the variation. A member that was
-never measured gets the time-out of all others together, for most clusters run on one kind of
-network; before the first measurement, the longest time-out holds.
+As in TCP, the timeout is the smoothed RTT plus four times the RTT variation. A member without
+measurements gets the aggregate over all members, because most clusters run on a uniform network.
+Before the first measurement, the maximum timeout applies.
 
 References: Jacobson, "Congestion avoidance and control" (1988); RFC 6298, section 2.
 """
@@ -14,36 +14,38 @@ from .timing import SECOND, Timing
 
 
 class RoundTrips:
-    """The round trips that this member has measured."""
+    """Estimates RTTs from this member's measurements."""
 
     def __init__(self, timing: Timing) -> None:
         self._timing = timing
-        self._links: dict[str, tuple[int, int]] = {}  # smoothed, and variation: ns
-        self._all: tuple[int, int] | None = None
+        self._links: dict[str, tuple[int, int]] = {}
+        """The smoothed RTT and its variation for each member, in nanoseconds."""
+        self._aggregate: tuple[int, int] | None = None
         self.taken = Histogram()
-        """The times of all of them."""
+        """A histogram of all measurements."""
         self.latest: dict[str, int] = {}
-        """When each member was last known to be reached, and to reach us: it answered a datagram of
-        that time."""
+        """For each member, the send time of the latest datagram it responded to. Connectivity in
+        both directions was confirmed at that time.
+        """
 
     def __len__(self) -> int:
         return len(self._links)
 
-    def note(self, name: str, took: int) -> None:
-        """An answer came after so many nanoseconds."""
-        self._links[name] = _smoothed(self._links.get(name), took)
-        self._all = _smoothed(self._all, took)
-        self.taken.add(took)
+    def note(self, name: str, rtt: int) -> None:
+        """Record a measurement of `rtt` nanoseconds to the member `name`."""
+        self._links[name] = _smoothed(self._links.get(name), rtt)
+        self._aggregate = _smoothed(self._aggregate, rtt)
+        self.taken.add(rtt)
 
     def seconds(self, name: str) -> float | None:
-        """The smoothed round trip to a member; None when it was not measured."""
+        """Return the smoothed RTT to `name` in seconds, or None if it was never measured."""
         link = self._links.get(name)
         return None if link is None else link[0] / SECOND
 
     def timeout(self, name: str) -> int:
-        """How long to wait for an answer, in nanoseconds."""
+        """Return how long to wait for an ack from `name`, in nanoseconds."""
         timing = self._timing
-        link = self._links.get(name, self._all)
+        link = self._links.get(name, self._aggregate)
         if link is None:
             return timing.probe_timeout
         return min(timing.probe_timeout, max(timing.probe_timeout_min, link[0] + 4 * link[1]))
@@ -53,9 +55,9 @@ class RoundTrips:
         self.latest.pop(name, None)
 
 
-def _smoothed(link: tuple[int, int] | None, took: int) -> tuple[int, int]:
+def _smoothed(link: tuple[int, int] | None, rtt: int) -> tuple[int, int]:
     if link is None:
-        return took, took // 2
+        return rtt, rtt // 2
     smoothed, variation = link
-    variation += (abs(took - smoothed) - variation) // 4
-    return smoothed + (took - smoothed) // 8, variation
+    variation += (abs(rtt - smoothed) - variation) // 4
+    return smoothed + (rtt - smoothed) // 8, variation

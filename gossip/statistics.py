@@ -1,4 +1,4 @@
-"""Counts of what a member did and met, for people and for metrics."""
+"""Counters and histograms for diagnostics and metrics."""
 
 from __future__ import annotations
 
@@ -11,53 +11,58 @@ from .timing import MILLISECOND
 _MILLISECONDS = (0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000, 2500)
 
 BOUNDS = tuple([round(number * MILLISECOND) for number in _MILLISECONDS])
-"""The upper bounds of the classes of a histogram, in nanoseconds: from a round trip within one
-machine to a process that stood still."""
+"""The upper bounds of the histogram buckets, in nanoseconds. They range from a loopback round trip
+to a stalled process.
+"""
 
 
 class Histogram:
-    """Counts times by their length. To add one takes a fraction of a microsecond."""
+    """A histogram of durations with fixed buckets. Adding a sample takes less than a
+    microsecond.
+    """
 
     __slots__ = ("counts", "total")
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS) + 1)
-        """The times up to each of `BOUNDS` and beyond the one before, and those beyond all."""
+        """The non-cumulative count for each bucket of `BOUNDS`, followed by an overflow bucket."""
         self.total = 0
-        """The sum of all times, in nanoseconds."""
+        """The sum of all samples, in nanoseconds."""
 
-    def add(self, took: int) -> None:
-        """Count a time, in nanoseconds."""
-        self.counts[bisect_left(BOUNDS, took)] += 1
-        self.total += took
+    def add(self, duration: int) -> None:
+        """Record a duration in nanoseconds."""
+        self.counts[bisect_left(BOUNDS, duration)] += 1
+        self.total += duration
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Statistics:
-    """Counts since the start; `dropped` has a count for each reason why a datagram was ignored."""
+    """A member's counters since it started."""
 
     datagrams_sent: int
     bytes_sent: int
     datagrams_received: int
     bytes_received: int
     dropped: Mapping[str, int]
+    """Dropped datagrams and messages, by reason."""
     probes: Mapping[str, int] = field(default_factory=dict)
-    """Probes that ended: `answered`; `indirect`, when only another member got the answer;
-    `unanswered`; and `void`, when this process was too late to judge."""
+    """Completed probes by outcome: `answered`, `indirect` (only through a relay), `unanswered`, or
+    `void` (this process ran too late to trust the timeout).
+    """
     suspicions: int = 0
-    """Suspicions of other members that began."""
+    """Suspicions of other members that have started."""
     suspicions_ended: Mapping[str, int] = field(default_factory=dict)
-    """How they ended: `refuted`, `failed`, `left` or `restarted`."""
+    """Finished suspicions by outcome: `refuted`, `failed`, `left` or `restarted`."""
     refutations: int = 0
-    """Accusations of this member that it had to refute."""
+    """Accusations this member has refuted."""
     name_conflicts: int
     members_refused: int
     accusations_unattributed: int
-    """Accusations that were not their accuser's, or of an accuser that is unknown or just came."""
+    """Accusations with an invalid signature, or from an unknown or newly joined accuser."""
     measurements_ignored: int
     users: Mapping[str, int]
-    """What became of broadcasts, queries and answers."""
+    """Counters for user events, queries and responses, by name."""
     undelivered: Mapping[str, int] = field(default_factory=dict)
-    """Datagrams that could not be sent, or whose loss was reported, by the name of the error. The
-    driver counts them.
+    """Datagrams that could not be sent or were reported as undeliverable, by error name. The driver
+    fills in this field.
     """

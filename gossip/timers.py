@@ -46,7 +46,10 @@ class TimerScope:
 
 
 class Timers(TimerScope):
-    """All timers, and the scope of their owner. Equal deadlines fire in the order they were set."""
+    """All timers of a peer. Timers with equal deadlines fire in the order in which they were set.
+
+    The object is also the scope for the peer's own timers.
+    """
 
     def __init__(self) -> None:
         super().__init__(self, Timers)
@@ -61,7 +64,7 @@ class Timers(TimerScope):
         return TimerScope(self, owner)
 
     def due(self, now: int) -> Iterator[Action]:
-        """Remove and yield the callbacks that are due by `now`, including any set meanwhile."""
+        """Remove and yield the callbacks that are due by `now`, including newly scheduled ones."""
         while self.next is not None and self.next <= now:
             _, _, key, action = heappop(self._heap)
             del self._live[key]

@@ -1,6 +1,4 @@
-"""The constants of the protocol, each with its meaning and its trade-off. Durations are integer
-nanoseconds.
-"""
+"""The tunable parameters of the protocol. All durations are integer nanoseconds."""
 
 from __future__ import annotations
 
@@ -22,166 +20,182 @@ _MAY_BE_ZERO = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """The time-outs, intervals and counts of a member. All members of a cluster should have the
-    same; nothing breaks if they do not.
+    """The timeouts, intervals and fanouts of a member.
+
+    All members of a cluster should use the same values, but the protocol tolerates differences.
+    Where a parameter comes from SWIM, Lifeguard, memberlist or Serf, its description names the
+    source.
+
+    Raises:
+        ValueError: A value is out of range, or the probe timeouts are inconsistent.
     """
 
     probe_interval: int = 1 * SECOND
-    """One member is probed per interval. Shorter finds failures sooner and costs more (SWIM: T').
+    """The interval between probes (T' in SWIM). Lowering it detects failures sooner and uses more
+    bandwidth.
     """
 
     probe_timeout: int = 500 * MILLISECOND
-    """The longest wait for a direct answer before relays are asked to probe; also the wait before
-    any round trip was measured.
+    """The maximum time to wait for a direct ack before probing indirectly. This is also the timeout
+    until a round-trip time has been measured.
     """
 
     probe_timeout_min: int = 100 * MILLISECOND
-    """The shortest such wait, however short the round trips are: it covers the pauses of a busy
-    process. Shorter finds failures sooner and asks others more often. As long as `probe_timeout`,
-    it turns measured time-outs off (SWIM, section 3.1, asks for measured ones; our bounds).
+    """The minimum time to wait for a direct ack, which covers the pauses of a busy process.
+    Lowering it detects failures sooner and causes more indirect probes. Setting it to
+    `probe_timeout` disables the adaptive timeouts of SWIM, section 3.1.
     """
 
     indirect_probes: int = 3
-    """The number of relays that are asked. More survive more loss, at more cost per failed probe
-    (SWIM: k).
+    """The number of relays for an indirect probe (k in SWIM). Raising it tolerates more packet loss
+    and makes each failed probe more expensive.
     """
 
     coordinated: bool = True
-    """Whether members probe in a common order that is rotated once per interval, so that each is
-    probed once in about an interval; otherwise each in an order of its own (SWIM, section 4.3).
+    """Whether members probe in a shared order that rotates every interval, so that each member is
+    probed about once per interval. If false, each member uses its own random order, as in SWIM,
+    section 4.3.
     """
 
     health_max: int = 8
-    """The greatest factor by which a member that finds itself slow waits longer for others; 1 turns
-    that off (Lifeguard: S).
+    """The maximum factor by which an unhealthy member lengthens its timeouts (S in Lifeguard). 1
+    disables local health.
     """
 
     late: int = 50 * MILLISECOND
-    """A wake-up that comes this late, and later than a quarter of the wait, means that this process
-    stood still: the time-out that it ends is void. Shorter takes a busy event loop for a pause of
-    the process; 0 turns that off (ours).
+    """A timeout is void if its timer fires later than this, and also later than a quarter of its
+    duration, because the local process must have been paused. Too low a value mistakes a busy event
+    loop for a pause. 0 disables the check.
     """
 
     suspicion_mult: float = 1.0
-    """A suspect has this many probe intervals, times log10 of the cluster's size, to refute when
-    enough others accuse it. Shorter fails sooner, also who was only slow (Lifeguard: alpha).
+    """Scales the suspicion timeout of a fully confirmed suspicion, which is `suspicion_mult *
+    log10(members) * probe_interval` (alpha in Lifeguard). Lowering it declares failures sooner,
+    including those of members that are only slow.
     """
 
     suspicion_min: int = 2300 * MILLISECOND
-    """The least time to refute: a process that stands still for less is not failed (ours)."""
+    """The lower bound of the suspicion timeout. A process that pauses for less time is not declared
+    failed.
+    """
 
     suspicion_factor: float = 6.0
-    """The factor by which that time is longer while only one member accuses (Lifeguard: beta). 1
-    makes the time one and the same.
+    """The factor by which the suspicion timeout is longer while there is only one accuser (beta in
+    Lifeguard). 1 makes the timeout constant.
     """
 
     confirmations: int = 3
-    """The further accusers that bring the time down to the least (Lifeguard: K)."""
+    """The number of additional accusers that reduce the timeout to its minimum (K in Lifeguard)."""
 
     witnesses: int = 3
-    """The number of further members that an accuser asks at once to probe the suspect. Relays that
-    got no answer before count as accusers too. 0 turns both off, so that accusers only come by
-    themselves (ours).
+    """The number of additional members an accuser immediately asks to probe the suspect. Relays
+    whose indirect probe failed also count as accusers. 0 disables both, so confirmations come only
+    from regular probes.
     """
 
     verdicts: int = 2
-    """The number of accusers that a member needs before it believes a claim that another has
-    failed. With 1 a single claim is enough (SWIM).
+    """The number of accusers required before a member accepts a claim that another member has
+    failed. With 1, a single claim is enough, as in SWIM.
     """
 
     refusals: int = 3
-    """The number of accusers whose probes the member's host has refused before the member is failed
-    without time to refute; in smaller clusters, all. 0 ignores refusals (ours).
+    """The number of accusers that must get an ICMP port unreachable error before a member is
+    declared failed without waiting for the suspicion timeout. In a smaller cluster, all other
+    members must. 0 ignores ICMP errors.
     """
 
     gossip_interval: int = 200 * MILLISECOND
-    """While there is news, it goes to `gossip_fanout` members this often, besides riding on probes.
-    Shorter spreads sooner, and gives less time for several news to share a datagram (memberlist).
+    """The interval at which pending updates are sent to `gossip_fanout` members, in addition to
+    being piggybacked on probes, as in memberlist. Lowering it spreads updates sooner and batches
+    fewer of them per datagram.
     """
 
     gossip_fanout: int = 3
-    """The number of members that news is sent to at once. More spreads sooner, with more duplicates
-    (memberlist).
+    """The number of members to gossip to per interval, as in memberlist. Raising it spreads updates
+    sooner and causes more duplicates.
     """
 
     retransmit_mult: int = 6
-    """News is sent this many times, times log10 of the cluster's size, by each member. More reaches
-    all in spite of more loss, and makes each piece dearer (SWIM: lambda; memberlist has 4).
+    """Each member sends an update `retransmit_mult * ceil(log10(members + 1))` times (lambda in
+    SWIM; memberlist uses 4). Raising it tolerates more packet loss and uses more bandwidth.
     """
 
     reconnect_interval: int = 5 * SECOND
-    """How often a member that is believed failed is called, so that partitions heal by themselves.
-    More often heals sooner, and costs datagrams to members that are gone for good (Serf: 30 s;
-    ours).
+    """The interval between attempts to reconnect to failed members, which heal partitions (Serf
+    uses 30 s). Lowering it heals them sooner and wastes more datagrams on members that are gone for
+    good.
     """
 
     push_delay: int = 5 * MILLISECOND
-    """The time from one push to the next. A write after a longer pause is pushed at once; those
-    within this time travel together. Longer saves datagrams, shorter is seen sooner (ours).
+    """The minimum interval between pushes. A write after a longer idle period is pushed
+    immediately, and writes within the interval are batched. Raising it saves datagrams and adds
+    latency.
     """
 
     pull_delay: int = 100 * MILLISECOND
-    """How long a difference may last before it is repaired: pushes under way get a chance first.
-    Shorter repairs sooner, and fetches what was on its way (ours).
+    """How long replicas may differ before a pull repairs them, which lets pushes in flight arrive
+    first. Lowering it repairs sooner and fetches more data twice.
     """
 
     pull_timeout: int = 500 * MILLISECOND
-    """How long to wait for the next datagram of an answer before asking again. Shorter makes up for
-    loss sooner, and asks a slow member twice (ours).
+    """How long to wait for the next datagram of a response before retrying. Lowering it recovers
+    from loss sooner and sends more duplicate requests to slow members.
     """
 
     leave_timeout: int = 3 * SECOND
-    """The longest wait of a leaving member for acknowledgements. Shorter ends sooner when no member
-    answers, and is less often known to be a leave where much is lost (Serf: 5 s; ours).
+    """The maximum time a leaving member waits for acknowledgements (Serf uses 5 s). Lowering it
+    lets an isolated member exit sooner, but under heavy loss more leaves are mistaken for failures.
     """
 
     horizon: int = 24 * 3600 * SECOND
-    """How long the log keeps what a failed member has not seen. One that returns later compares all
-    data, and its unsent puts can bring back keys that were deleted meanwhile. Longer costs memory
-    while members are away (ours).
+    """How long the log retains updates a failed member has not seen. A member that returns later
+    needs a range sync, and its unreplicated writes can resurrect keys that were deleted in the
+    meantime. Raising it uses more memory while members are down.
     """
 
     horizon_events: int = 250_000
-    """The most events that the log keeps for failed members: some 40 MiB. Fewer cost less memory,
-    and let the horizon come sooner where much is written (ours).
+    """The maximum number of updates the log retains for failed members; the default takes about 40
+    MiB. Lowering it saves memory, but under heavy writes the horizon is reached sooner.
     """
 
     hide_services_after: int = 3600 * SECOND
-    """How long the services of a failed member are shown as down. Longer lets alerts see them, and
-    keeps lists long where members come and go (ours).
+    """How long the services of a failed member remain listed as down. Raising it gives alerts more
+    time to see them, and makes lists longer when membership changes often.
     """
 
     reap_after: int = 24 * 3600 * SECOND
-    """How long a failed or departed member stays listed, and a failed one is called. Longer heals
-    longer partitions, and remembers more names that never come back (Serf: 24 h).
+    """How long a member stays listed after it fails or leaves, and how long reconnection is
+    attempted (Serf uses 24 h). Raising it heals longer partitions and retains more dead members.
     """
 
     def __post_init__(self) -> None:
         for field in self.__slots__:
             if getattr(self, field) <= 0 and field not in _MAY_BE_ZERO:
-                raise ValueError(f"{field} must be positive, it is {getattr(self, field)}")
+                raise ValueError(f"{field} must be positive, got {getattr(self, field)}")
             if getattr(self, field) < 0:
-                raise ValueError(f"{field} must not be negative, it is {getattr(self, field)}")
+                raise ValueError(f"{field} must not be negative, got {getattr(self, field)}")
         if self.probe_timeout >= self.probe_interval:
             raise ValueError("probe_timeout must be shorter than probe_interval")
         if self.probe_timeout_min > self.probe_timeout:
             raise ValueError("probe_timeout_min must not be longer than probe_timeout")
         if self.suspicion_factor < 1:
-            raise ValueError(f"suspicion_factor must be at least 1, it is {self.suspicion_factor}")
+            raise ValueError(f"suspicion_factor must be at least 1, got {self.suspicion_factor}")
 
     move_after: int = 30 * SECOND
-    """How long a newcomer waits before it takes over its shards, and how long the copies of a
-    silent member are waited for. Shorter moves data for short absences too.
+    """How long a new member waits before taking over its shards, and how long the replicas on an
+    unresponsive member are waited for. Lowering it moves data even for short outages.
     """
 
     @classmethod
     def lan(cls) -> Timing:
-        """Machines of one site (the defaults)."""
+        """Return the default profile, for hosts in one data center."""
         return cls()
 
     @classmethod
     def wan(cls) -> Timing:
-        """Members in several sites: slower links, slower verdicts."""
+        """Return the profile for several sites, with longer timeouts and slower failure
+        detection.
+        """
         return cls(
             probe_interval=5 * SECOND,
             probe_timeout=3 * SECOND,
@@ -196,7 +210,7 @@ class Timing:
 
     @classmethod
     def local(cls) -> Timing:
-        """Processes of one machine."""
+        """Return the profile for processes on one host."""
         return cls(
             probe_interval=500 * MILLISECOND,
             probe_timeout=200 * MILLISECOND,
@@ -207,12 +221,12 @@ class Timing:
 
     @classmethod
     def swim(cls) -> Timing:
-        """SWIM as its paper has it, with the constants of the Lifeguard paper: to compare with."""
+        """Return plain SWIM with the constants of the Lifeguard paper, as a baseline."""
         return replace(cls.lifeguard(), health_max=1, suspicion_factor=1.0)
 
     @classmethod
     def lifeguard(cls) -> Timing:
-        """SWIM with Lifeguard (its alpha, beta, K and S), and nothing of ours: to compare with."""
+        """Return SWIM with Lifeguard and without coterie's extensions, as a baseline."""
         return cls(
             probe_timeout_min=500 * MILLISECOND,
             coordinated=False,
@@ -226,22 +240,30 @@ class Timing:
         )
 
     def suspicion_timeout(self, members: int, accusers: int = 1, suspects: int = 1) -> int:
-        """How long a suspect has to refute, in a cluster of so many, when so many accuse it and so
-        many are suspected (Lifeguard, section IV.B; the least time is memberlist's formula, but for
-        our bound).
+        """Return how long a suspect has to refute, in nanoseconds.
+
+        This follows Lifeguard, section IV.B. The minimum is memberlist's formula, bounded below by
+        `suspicion_min`.
+
+        Args:
+            members: The size of the cluster.
+            accusers: The number of members that accuse this suspect.
+            suspects: The number of members that are currently suspected.
         """
-        least = max(
+        minimum = max(
             self.suspicion_min,
             int(self.suspicion_mult * max(1.0, log10(max(1, members))) * self.probe_interval),
         )
-        needed = min(self.confirmations, members - 2)  # without the suspect and the first accuser
+        # Neither the suspect nor the first accuser can confirm.
+        needed = min(self.confirmations, members - 2)
         if self.witnesses and needed > 1:
-            needed = max(1, min(needed, members - suspects - 1))  # other suspects confirm nothing
+            # Do not expect confirmations from other suspects.
+            needed = max(1, min(needed, members - suspects - 1))
         if accusers > needed:
-            return least
-        most = self.suspicion_factor * least
-        return int(most - (most - least) * log(accusers) / log(needed + 1))
+            return minimum
+        maximum = self.suspicion_factor * minimum
+        return int(maximum - (maximum - minimum) * log(accusers) / log(needed + 1))
 
     def retransmits(self, members: int) -> int:
-        """How often each member passes on one piece of news (memberlist's formula)."""
+        """Return how many times each member sends an update in a cluster of `members`."""
         return self.retransmit_mult * ceil(log10(members + 1))

@@ -1,1 +1,1 @@
-"""The channel: who reads, forges and repeats datagrams, and which secrets let members in."""
+"""Encryption, authentication and replay protection of datagrams, and the cluster keyring."""

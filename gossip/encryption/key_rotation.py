@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from coterie.gossip.encryption.secure_channel import Channel
-from coterie.gossip.member import (
-    in_pairs,
-)
+from coterie.gossip.member import encode_session_key
 from coterie.gossip.peer_context import Shared
 from coterie.gossip.timing import SECOND
 
 RENEW_AFTER = 6 * 3600 * SECOND
-"""How long a member talks under one key. Who takes its machine reads what was sealed with its last
-two, and nothing before."""
+"""Maximum lifetime of a member's X25519 key. Only the two newest keys are kept, so an attacker who
+compromises the host cannot decrypt older traffic (forward secrecy).
+"""
 
-RENEW_ONCE_IN = 10 * SECOND
-"""The least time between two renewals."""
+MIN_ROTATION_INTERVAL_NS = 10 * SECOND
+"""Minimum time between two rotations."""
 
 
 class KeyRotation:
@@ -29,23 +28,25 @@ class KeyRotation:
 
     def start(self, now: int) -> None:
         """Schedule the first rotation."""
-        self._timers.set("renew key", now + self._key_lives(), self.rotate)
+        self._timers.set("renew key", now + self._key_lifetime(), self.rotate)
 
     def renewed(self, now: int) -> bytes:
-        """What our claim ends with under another key. That is made now and then, and when this
-        member was declared failed: it may go on from a snapshot, and say something else under the
-        same numbers.
-        """
-        more = self._membership.me.more
-        if now < self._keep_key_until:
-            return more  # only the latest two keys open datagrams
-        self._keep_key_until = now + RENEW_ONCE_IN
-        self._timers.set("renew key", now + self._key_lives(), self.rotate)
-        former = len(in_pairs(self._channel.pairs.public))
-        return more[:-former] + in_pairs(self._channel.pairs.renew())
+        """Rotate the key, unless it was rotated recently, and return the new `Claim.more`.
 
-    def _key_lives(self) -> int:
-        """How long our key is used: members that start together do not renew theirs together."""
+        The key is rotated periodically, and also after this member has been declared failed: it may
+        have been resumed from a VM snapshot and would then reuse sequence numbers.
+        """
+        extensions = self._membership.me.more
+        if now < self._keep_key_until:
+            # Only two keys are kept, so rapid rotation would break sessions that are in use.
+            return extensions
+        self._keep_key_until = now + MIN_ROTATION_INTERVAL_NS
+        self._timers.set("renew key", now + self._key_lifetime(), self.rotate)
+        field_size = len(encode_session_key(self._channel.pairs.public))
+        return extensions[:-field_size] + encode_session_key(self._channel.pairs.renew())
+
+    def _key_lifetime(self) -> int:
+        """Return a jittered lifetime, so members that start together do not rotate together."""
         return RENEW_AFTER - self._random.randrange(RENEW_AFTER // 6)
 
     def rotate(self, now: int) -> None:

@@ -1,12 +1,14 @@
-"""The keyring: which secrets let members in, and who was expelled.
+"""The keyring: the secrets that admit members, and the list of expelled members.
 
-It is one value, signed by the member that made it, and each change makes another one. Of two, the
-one that has all expulsions of the other and more wins, whatever the versions are: so whoever was
-expelled on either side of a partition stays out. With the same ones, the greater version wins.
+A keyring is an immutable value, signed by the member that created it. Every change creates a new
+keyring. When two keyrings meet, the winner is the keyring whose expulsions are a strict superset of
+the other's, regardless of version. A member expelled on either side of a partition therefore stays
+expelled. If the expulsions are equal, the higher version wins.
 
-If each has one that the other lacks, somebody who was expelled may know either secret. Then whoever
-sees both makes the next keyring: with all expulsions, the members that both name, and the secrets
-of the greater one. It is *closed*: only members that it names get in, until the next secret.
+If each keyring has an expulsion the other does not, an expelled member may know the secrets of
+either. The member that sees both then creates a merged keyring, with the union of the expulsions,
+the intersection of the members, and the secrets of the higher version. This keyring is *closed*: it
+admits only the members it lists, until an operator adds a new secret.
 """
 
 from __future__ import annotations
@@ -26,73 +28,74 @@ from coterie.gossip.identity import (
 
 SECRET_BYTES = 32
 SECRETS_MAX = 16
-"""The most secrets that are valid at the same time."""
+"""Maximum number of secrets that are valid at the same time."""
 
 
 class Expulsion(NamedTuple):
-    """Somebody is out, in this boot and all others."""
+    """Records that a member was expelled. The expulsion applies to all of its epochs."""
 
     member: bytes
-    """The id of the member."""
+    """The member's ID."""
     epoch: int
-    """The boot in which it was expelled. A member with the same key may be expelled again."""
+    """The member's epoch when it was expelled. This distinguishes repeated expulsions."""
 
 
 class Keyring(NamedTuple):
-    """The valid secrets, the members that stay, and the expulsions. Version 0 is what a cluster
-    begins with: the secret in the settings.
+    """The valid secrets, the admitted members and the expulsions.
+
+    A cluster starts with version 0, which contains only the configured secret.
     """
 
     secrets: tuple[bytes, ...]
     version: int = 0
     author: bytes = b""
-    """The public key of the member that made it."""
+    """The public key of the member that created this keyring."""
     stay: frozenset[bytes] = frozenset()
-    """The ids of the members that were listed there."""
+    """The IDs of the members the author knew and did not expel."""
     out: frozenset[Expulsion] = frozenset()
     closed: bool = False
-    """Whether only members that stay get in."""
+    """Whether only the members in `stay` are admitted."""
     signature: bytes = b""
 
     @property
     def order(self) -> tuple[int, bytes, bytes]:
-        """The greater of two with the same expulsions is the later one."""
+        """The sort key that decides between keyrings with the same expulsions."""
         return self.version, self.author, self.signature
 
     def signed(self, identity: Identity) -> Keyring:
-        """This keyring by the member with that identity."""
-        mine = self._replace(author=identity.key)
-        return mine._replace(signature=identity.sign(mine._said()))
+        """Return a copy authored and signed by `identity`."""
+        unsigned = self._replace(author=identity.key)
+        return unsigned._replace(signature=identity.sign(unsigned._signed_bytes()))
 
     @property
     def is_genuine(self) -> bool:
-        """Whether its author signed it, and was not expelled."""
-        signed = is_signed(self.author, self._said(), self.signature)
+        """Whether the signature is valid and the keyring does not expel its own author."""
+        signed = is_signed(self.author, self._signed_bytes(), self.signature)
         return signed and not is_in(self.author, self.out)
 
-    def _said(self) -> bytes:
-        data: bytes = msgpack.packb(("keyring", *self._items()))
+    def _signed_bytes(self) -> bytes:
+        data: bytes = msgpack.packb(("keyring", *self._fields_to_encode()))
         return data
 
-    def _items(self) -> tuple[object, ...]:
+    def _fields_to_encode(self) -> tuple[object, ...]:
         stay, out = sorted(self.stay), sorted(self.out)
         return self.secrets, self.version, self.author, stay, out, self.closed
 
     def encode(self) -> bytes:
-        """The keyring as it travels, and is saved."""
-        data: bytes = msgpack.packb((*self._items(), self.signature))
+        """Serialize the keyring for the wire and the disk."""
+        data: bytes = msgpack.packb((*self._fields_to_encode(), self.signature))
         return data
 
     @property
     def mark(self) -> int:
-        """A number by which members notice that they have different ones."""
+        """A short fingerprint by which members detect that their keyrings differ."""
         if not self.version:
             return 0
         return int.from_bytes(blake2b(self.signature, digest_size=4).digest(), "big") or 1
 
 
 def decode(data: bytes) -> Keyring:
-    """What `Keyring.encode` made; `ValueError` for anything else."""
+    """Parse the output of `Keyring.encode`. Raise `ValueError` if `data` is malformed."""
     try:
         secrets, version, author, stay, out, closed, signature = msgpack.unpackb(
             data, use_list=False
@@ -109,49 +112,51 @@ def decode(data: bytes) -> Keyring:
     except (TypeError, msgpack.UnpackException) as error:
         raise ValueError(str(error)) from None
     if not _number(version) or not 0 < len(secrets) <= SECRETS_MAX:
-        raise ValueError("malformed")
+        raise ValueError(f"a keyring must have a positive version and 1 to {SECRETS_MAX} secrets")
     if len(_bytes(author)) != KEY_BYTES or len(_bytes(signature)) != SIGNATURE_BYTES:
-        raise ValueError("malformed")
+        raise ValueError("the author key or the signature of the keyring has an invalid length")
     return ring
 
 
 def _bytes(value: Any) -> bytes:
     if type(value) is not bytes:
-        raise ValueError("malformed")
+        raise ValueError(f"invalid keyring field: expected bytes, got {type(value).__name__}")
     return value
 
 
 def _number(value: Any) -> int:
     if type(value) is not int or not 0 <= value < 2**63:
-        raise ValueError("malformed")
+        raise ValueError("invalid keyring field: expected a non-negative 63-bit integer")
     return value
 
 
 def _secret(value: Any) -> bytes:
     if len(_bytes(value)) != SECRET_BYTES:
-        raise ValueError("malformed")
+        raise ValueError(f"a secret must be {SECRET_BYTES} bytes long, got {len(value)}")
     return _bytes(value)
 
 
 def is_in(key: bytes, out: frozenset[Expulsion]) -> bool:
-    """Whether the member with this public key is among the expelled."""
+    """Return whether `out` contains the member with the public key `key`."""
     return any(expulsion.member == member_id(key) for expulsion in out)
 
 
 def later(own: Keyring, other: Keyring, me: Identity) -> Keyring:
-    """The one that counts where a member has `own` and hears of the `other`. `me` signs a new one
-    if both have expelled somebody.
+    """Return the keyring that a member with `own` must use after receiving `other`.
+
+    If each has an expulsion the other does not, `me` signs a new, closed keyring.
     """
     if own.out == other.out:
         return max(own, other, key=lambda ring: ring.order)
-    more, lacking = other.out - own.out, own.out - other.out
-    if not more or is_in(other.author, lacking):
+    only_other, only_own = other.out - own.out, own.out - other.out
+    # A keyring cannot win if the opposing keyring expelled its author.
+    if not only_other or is_in(other.author, only_own):
         return own
-    if not lacking or is_in(own.author, more):
+    if not only_own or is_in(own.author, only_other):
         return other
     greater = max(own, other, key=lambda ring: ring.order)
-    both = greater._replace(
+    merged = greater._replace(
         version=greater.version + 1, stay=own.stay & other.stay, out=own.out | other.out,
         closed=True,
     )  # fmt: skip
-    return both.signed(me)
+    return merged.signed(me)

@@ -1,13 +1,13 @@
-"""Changes of the keyring, and how all members get the latest one.
+"""Changes the keyring and propagates it to all members.
 
-Each datagram of a pair says which keyring its sender has, by a number. A member that hears of
-another one sends its own, so the later one spreads as fast as any news, and each member knows who
-has it.
+Every session datagram carries the fingerprint of its sender's keyring. A member that sees a
+different fingerprint replies with its own keyring. The winning keyring therefore spreads as fast as
+any gossip, and each member knows which members have it.
 
-*Who is dropped.* A member that takes over a keyring drops all that it does not name: they are
-listed as departed, and what they say is not opened. They come back by a valid secret. Of members
-with another keyring, only claims about those that the own one names are taken: else they would
-bring back who was expelled.
+A member that adopts a keyring drops every member the keyring does not list: it marks them as left
+and closes their sessions. They can rejoin with a valid secret. From a sender with a different
+keyring, it accepts only claims about the sender and about members its own keyring lists. Otherwise
+the sender could reintroduce an expelled member.
 """
 
 from __future__ import annotations
@@ -25,96 +25,98 @@ from coterie.gossip.wire.messages import Claims, KeyringOf, Message, Opened, Sec
 from .keyring import Expulsion, Keyring, decode, is_in, later
 from .secure_channel import Channel
 
-AGAIN = SECOND // 2
-"""The pause before a keyring is sent again to members that have another one."""
+RETRY_INTERVAL_NS = SECOND // 2
+"""Interval between retransmissions of the keyring to members that have a different keyring."""
 
-AT_ONCE = 256 * 1024
-"""The most bytes of keyrings that are sent at a time; members pass them on."""
+MAX_BYTES_PER_ROUND = 256 * 1024
+"""Maximum total size of the keyrings sent in one round. The recipients spread it further."""
 
 
 def secret_id(secret: bytes) -> bytes:
-    """What tells a secret from others, and shows nothing of it."""
+    """Return a short identifier for `secret` that does not reveal it."""
     return blake2b(secret, digest_size=4, person=b"coterie secret").digest()
 
 
 class Keys:
-    """The keyring of this member."""
+    """Manages this member's keyring. The `persist` callback saves it for the next run."""
 
-    def __init__(self, shared: Shared, channel: Channel, keep: Callable[[bytes], None]) -> None:
-        """`keep` saves the keyring for the next run."""
+    def __init__(self, shared: Shared, channel: Channel, persist: Callable[[bytes], None]) -> None:
         self._membership = shared.membership
         self._timers = shared.timers.scope(Keys)
         self._random = shared.random.stream("keyring")
         self._outbox = shared.outbox
-        self._troubles = shared.troubles
+        self._warnings = shared.troubles
         self._channel = channel
-        self._keep = keep
+        self._persist = persist
         self.secret = channel.secret
-        """The one in the settings of this member, with which its next run starts."""
+        """The configured secret, which the next run will start with."""
         self._marks: dict[str, int] = {}
-        """The keyring of each member, by what it said last."""
+        """The keyring fingerprint each member sent most recently."""
         self.settings: dict[str, bytes] = {}
-        """The ids of the secrets in the settings of members that were asked."""
+        """The ID of each member's configured secret, as collected by `ask`."""
 
     @property
     def ring(self) -> Keyring:
-        """The latest keyring."""
+        """The current keyring."""
         return self._channel.ring
 
     def was_removed(self, secret: bytes) -> bool:
-        """Whether this secret was valid, as far as that is remembered."""
+        """Return whether `secret` is among the recently removed secrets."""
         return secret in self._channel.removed
 
     @property
     def are_outdated(self) -> bool:
-        """Whether the secret in the settings was removed."""
+        """Whether the configured secret has been removed from the keyring."""
         return self.was_removed(self.secret)
 
     def others(self) -> list[str]:
-        """The running members that have another keyring, as far as is known."""
+        """Return the running members that are not known to have the current keyring."""
         mark = self._channel.mark
         others = self._membership.others()
-        if not mark:  # members of earlier releases have the first one, and do not say so
+        # Older releases implicitly have keyring version 0, and send no fingerprint.
+        if not mark:
             others = [other for other in others if public_key(other.more)]
         return [other.name for other in others if self._marks.get(other.name) != mark]
 
     def earlier(self) -> list[str]:
-        """The running members of releases that know no keyrings."""
+        """Return the running members whose release does not support keyrings."""
         return [other.name for other in self._membership.others() if not public_key(other.more)]
 
     def forget(self, name: str) -> None:
-        """A member is gone or restarted."""
+        """Discard the state for the member `name`, which has failed, left or restarted."""
         self._marks.pop(name, None)
         self.settings.pop(name, None)
 
     @property
     def was_expelled(self) -> bool:
-        """Whether this member was expelled, and let in again by a valid secret: no keyring counts
-        that it makes.
+        """Whether this member was expelled and later readmitted with a valid secret.
+
+        Other members reject any keyring that such a member creates.
         """
         return is_in(self._membership.me.key, self.ring.out)
 
     def are_expelled(self, names: Collection[str]) -> bool:
-        """Whether the keyring has all members of these names out."""
+        """Return whether the keyring expels every known member in `names`."""
         named = [claim for claim in self._known() if claim.name in names]
         return all(is_in(claim.key, self.ring.out) for claim in named)
 
-    # What others say.
+    # Incoming messages.
 
-    def hear(self, opened: Opened, back: Recipient, now: int) -> Opened:
-        """Note which keyring a member has. Returns what it may say with that one."""
-        mark = opened.recipient
-        self._marks[opened.sender] = mark
+    def filter_datagram(self, datagram: Opened, reply_to: Recipient, now: int) -> Opened:
+        """Record the sender's keyring fingerprint, and remove any claims it may not make."""
+        # In a session datagram, the recipient field carries the fingerprint.
+        mark = datagram.recipient
+        self._marks[datagram.sender] = mark
         if mark == self._channel.mark:
-            return opened
-        if self.ring.version and ("keyring", opened.sender) not in self._timers:
-            self._timers.set(("keyring", opened.sender), now + AGAIN, lambda _: None)
-            self._outbox.send_message(back, KeyringOf(self.ring.encode()))
-        said = [self.believed(message, *opened[:2]) for message in opened.messages]
-        return opened._replace(messages=said)
+            return datagram
+        if self.ring.version and ("keyring", datagram.sender) not in self._timers:
+            self._timers.set(("keyring", datagram.sender), now + RETRY_INTERVAL_NS, lambda _: None)
+            self._outbox.send_message(reply_to, KeyringOf(self.ring.encode()))
+        accepted = [self.filter_claims(message, *datagram[:2]) for message in datagram.messages]
+        return datagram._replace(messages=accepted)
 
-    def believed(self, message: Message, sender: str, epoch: int) -> Message:
-        """What counts of a message of this member in this boot."""
+    def filter_claims(self, message: Message, sender: str, epoch: int) -> Message:
+        """Return `message` without the claims that `sender` is not trusted to make."""
         if not isinstance(message, Claims | Table) or not self.ring.version:
             return message
         if self._marks.get(sender) == self._channel.mark:
@@ -123,14 +125,16 @@ class Keys:
         return message._replace(claims=claims)
 
     def _counts(self, claim: Claim, sender: str, epoch: int) -> bool:
-        """Whether this counts from a member with another keyring. What it says of itself does: it
-        was let in, and may be who made the later keyring.
-        """
-        itself = (claim.name, claim.epoch) == (sender, epoch) and not claim.accuser
-        return itself or member_id(claim.key) in self.ring.stay
+        """Return whether to accept `claim` from a sender that has a different keyring.
 
-    def on_keyring(self, message: KeyringOf, back: Recipient, now: int) -> None:
-        """Another member has this keyring."""
+        A claim about the sender itself is accepted, because the sender was admitted and may be the
+        author of a newer keyring.
+        """
+        is_about_sender = (claim.name, claim.epoch) == (sender, epoch) and not claim.accuser
+        return is_about_sender or member_id(claim.key) in self.ring.stay
+
+    def on_keyring(self, message: KeyringOf, reply_to: Recipient, now: int) -> None:
+        """Merge a keyring received from another member."""
         try:
             other = decode(message.keyring)
         except ValueError:
@@ -138,84 +142,91 @@ class Keys:
         if not other.is_genuine:
             raise Dropped("forged")
         if self.ring.version and not self._knows(other.author):
-            return  # whoever passes it on may have it from somebody who was expelled
-        won = later(self.ring, other, self._membership.identity)
-        if won != self.ring:
-            self._take(won, now)
-        self._outbox.send(back)  # it says which one we have
+            # The sender may have received this keyring from an expelled member.
+            return
+        winner = later(self.ring, other, self._membership.identity)
+        if winner != self.ring:
+            self._take(winner, now)
+        # Even an empty datagram carries the new fingerprint.
+        self._outbox.send(reply_to)
 
     def _knows(self, author: bytes) -> bool:
-        """Whether the author of a keyring is a member, or was one when ours was made."""
+        """Return whether `author` is a current member or is listed in the current keyring."""
         claims = self._membership.claims()
         listed = any(c.key == author and c.state is not State.LEFT for c in claims)
         return listed or member_id(author) in self.ring.stay
 
     def _take(self, ring: Keyring, now: int) -> None:
+        """Adopt and persist `ring`, and drop the members it does not admit."""
         for absent in self._membership.absent():
             if member_id(absent.key) not in ring.stay:
                 self._membership.expel(absent, now)
         own, was_outdated = self.ring, self.are_outdated
         self._channel.change(ring)
-        self._keep(self._channel.saved())
+        self._persist(self._channel.saved())
         if ring.closed:
-            self._troubles.tell("closed", now)
+            self._warnings.tell("closed", now)
         elif own.version >= ring.version and {*own.secrets} - {*ring.secrets}:
-            self._troubles.tell("secret lost", now)  # both were changed at once
+            # A concurrent change won, and discarded a secret that was added here.
+            self._warnings.tell("secret lost", now)
         if self.are_outdated and not was_outdated:
-            self._troubles.tell("outdated", now)
+            self._warnings.tell("outdated", now)
         me, claims = self._membership.me, self._membership.claims()
-        gone = [c for c in claims if c.key != me.key and not self._remains(c)]
+        gone = [c for c in claims if c.key != me.key and not self._is_still_admitted(c)]
         self._channel.pairs.shut_others({public_key(c.more) for c in claims if c not in gone})
         for claim in gone:
             self._membership.expel(claim, now)
 
-    def _remains(self, claim: Claim) -> bool:
-        """Whether the keyring names a member, or it has shown us a valid secret."""
+    def _is_still_admitted(self, claim: Claim) -> bool:
+        """Return whether the member is listed in the keyring or has presented a valid secret."""
         if member_id(claim.key) in self.ring.stay:
             return True
         shown = self._channel.has_shown_secret(public_key(claim.more))
         return shown and not is_in(claim.key, self.ring.out)
 
-    # What an operator changes.
+    # Operator commands.
 
     def save(self) -> None:
-        """Save the keyring again, to see whether that is possible."""
-        self._keep(self._channel.saved())
+        """Persist the keyring again, to test that the disk is writable."""
+        self._persist(self._channel.saved())
 
     def add(self, secret: bytes, now: int) -> None:
-        """Let a further secret in; the only one, if nobody new gets in with the others."""
-        former = () if self.ring.closed else self.ring.secrets
-        if secret not in former:
-            self._make((*former, secret), now)
+        """Add `secret`. If the keyring is closed, `secret` replaces all others and reopens it."""
+        current = () if self.ring.closed else self.ring.secrets
+        if secret not in current:
+            self._issue((*current, secret), now)
 
     def remove(self, secret: bytes, now: int) -> None:
-        """Let nobody in with this secret any more. The last one stays."""
-        left = tuple(each for each in self.ring.secrets if each != secret)
-        if left and left != self.ring.secrets:
-            self._make(left, now)
+        """Remove `secret`, unless it is the only secret."""
+        remaining = tuple(each for each in self.ring.secrets if each != secret)
+        if remaining and remaining != self.ring.secrets:
+            self._issue(remaining, now)
 
     def expel(self, names: Collection[str], secret: bytes, now: int) -> None:
-        """Make this the only secret, and give it to all members but these."""
+        """Expel the members in `names`, and make `secret` the only secret for the remaining
+        ones.
+        """
         gone = [c for c in self._known() if c.name in names]
         out = frozenset(Expulsion(member_id(claim.key), claim.epoch) for claim in gone)
-        self._make((secret,), now, out)
+        self._issue((secret,), now, out)
 
     def _known(self) -> list[Claim]:
-        """All members, also departed ones and those that an earlier run knew."""
+        """Return all members, including those that left or are known only from the previous run."""
         return [*self._membership.claims(), *self._membership.absent()]
 
     def _stays(self, claim: Claim) -> bool:
-        """Whether the next keyring names a member. One that left by itself may come back; one that
-        was expelled has to be let in before.
+        """Return whether the next keyring should list the member.
+
+        A member that left voluntarily may return. An expelled member must be readmitted first.
         """
         if claim.state is State.LEFT and claim.accuser:
             return False
         return claim.state.running or not is_in(claim.key, self.ring.out)
 
-    def _make(
+    def _issue(
         self, secrets: tuple[bytes, ...], now: int, out: frozenset[Expulsion] = frozenset()
     ) -> None:
-        """Make the next keyring, and send it to all members that stay."""
+        """Create the next version of the keyring, adopt it, and start to propagate it."""
         gone = {expulsion.member for expulsion in out}
         stay = frozenset([member_id(c.key) for c in self._known() if self._stays(c)]) - gone
         version, out = self.ring.version + 1, self.ring.out | out
@@ -224,40 +235,40 @@ class Keys:
         self._spread(now)
 
     def _spread(self, now: int) -> None:
-        """Send the keyring to all that have another one, until nobody has."""
+        """Send the keyring to members that have a different version, and retry until none has."""
         others = self.others()
         if others:
             message = KeyringOf(self.ring.encode())
-            many = max(1, AT_ONCE // len(message.keyring))
-            for name in self._random.sample(others, min(many, len(others))):
+            fanout = max(1, MAX_BYTES_PER_ROUND // len(message.keyring))
+            for name in self._random.sample(others, min(fanout, len(others))):
                 other = self._membership.get(name)
                 assert other is not None
                 self._outbox.send_message(other, message)
-            self._timers.set("keyring", now + AGAIN, self._spread)
+            self._timers.set("keyring", now + RETRY_INTERVAL_NS, self._spread)
 
-    # What is in the settings of members.
+    # Surveying the configured secrets.
 
     def ask(self) -> None:
-        """Ask all running members which secret is in their settings."""
+        """Request the ID of the configured secret from every running member."""
         self.settings.clear()
         self.ask_again()
 
     def ask_again(self) -> None:
-        """Ask those that have not answered."""
+        """Repeat the request to the members that have not responded."""
         silent = self.silent()
         for other in self._membership.others():
             if other.name in silent:
                 self._outbox.send_message(other, SecretOf(b""))
 
     def silent(self) -> list[str]:
-        """Those that have not answered. Members of earlier releases cannot."""
+        """Return the members that have not responded, except older releases, which cannot."""
         others = self._membership.others()
-        asked = [other.name for other in others if public_key(other.more)]
-        return [name for name in asked if name not in self.settings]
+        capable = [other.name for other in others if public_key(other.more)]
+        return [name for name in capable if name not in self.settings]
 
-    def on_secret(self, message: SecretOf, back: Recipient) -> None:
-        """A member asks for that, or answers."""
+    def on_secret(self, message: SecretOf, reply_to: Recipient) -> None:
+        """Record a response, or respond to a request."""
         if message.id:
-            self.settings[back.name] = message.id
+            self.settings[reply_to.name] = message.id
         else:
-            self._outbox.send_message(back, SecretOf(secret_id(self.secret)))
+            self._outbox.send_message(reply_to, SecretOf(secret_id(self.secret)))

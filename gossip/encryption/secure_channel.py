@@ -1,15 +1,15 @@
-"""The channel: seals what this member says, and opens what others say to it.
+"""Holds the keys with which a member encrypts and decrypts datagrams.
 
-Members that know each other talk in pairs. A secret seals calls alone: what a member says where it
-knows nobody yet. Members of release 0.2.0 know no pairs, so with them, it seals everything, until
-the first change of the keyring.
+Members that know each other use pairwise session keys (see `sessions.py`). The *join key*, which is
+derived from a cluster secret, encrypts only join requests and the start of a session. Release 0.2.0
+has no sessions, so all traffic with such members uses the join key until the keyring first changes.
 
-A removed secret opens one thing more, for a day: calls of members that the keyring names. They have
-missed the change.
+A removed secret remains usable for one day, but only for join requests from members the keyring
+lists. This lets a member that missed the change return.
 
-*After a restart*, the keyring counts if it knows the secret in the settings, valid or removed. Any
-other secret is that of another cluster, and begins a keyring; the former one is kept for a day, for
-settings that are put back.
+After a restart, the saved keyring is used if the configured secret is one of its current or removed
+secrets. Any other secret is assumed to belong to a different cluster, and starts a new keyring. The
+previous keyring is retained for one day, in case the configuration is reverted.
 """
 
 from __future__ import annotations
@@ -30,34 +30,36 @@ from .sessions import Pairs
 DAY = 24 * 3600 * SECOND
 
 REMOVED_MAX = 16
-"""The most removed secrets that are remembered, the latest ones."""
+"""Maximum number of removed secrets to remember. The oldest are forgotten first."""
 
 
-class State(NamedTuple):
-    """A keyring as it is saved."""
+class SavedKeyring(NamedTuple):
+    """A keyring as stored on disk, with its removed secrets."""
 
     at: int
-    """When it stopped to count, or 0."""
+    """The wall-clock time at which the keyring went out of use, or 0 if it is current."""
     ring: Keyring
     removed: tuple[tuple[bytes, int], ...]
 
     def knows(self, secret: bytes) -> bool:
-        """Whether this secret is or was one of the cluster."""
+        """Return whether `secret` is a current or removed secret of this keyring."""
         return secret in self.ring.secrets or secret in dict(self.removed)
 
 
-def _decoded(saved: bytes) -> list[State]:
+def _decode_saved(saved: bytes) -> list[SavedKeyring]:
     try:
         return [
-            State(int(at), decode(ring), tuple((bytes(each), int(when)) for each, when in removed))
+            SavedKeyring(
+                int(at), decode(ring), tuple((bytes(each), int(when)) for each, when in removed)
+            )
             for at, ring, removed in msgpack.unpackb(saved, use_list=False)
         ]
     except (TypeError, ValueError, msgpack.UnpackException) as error:
-        raise CrdtError(f"malformed record of the keyring: {error}") from None
+        raise CrdtError(f"malformed keyring record: {error}") from None
 
 
 class Channel:
-    """The keys of this member."""
+    """This member's keyring, join keys and sessions."""
 
     def __init__(
         self,
@@ -66,20 +68,22 @@ class Channel:
         wall: Callable[[], int],
         saved: bytes | None = None,
     ) -> None:
-        """`saved` is what an earlier run has kept."""
+        """Select the keyring for `secret` from `saved`, the record persisted by the previous
+        run.
+        """
         self.pairs = Pairs(entropy)
         self._entropy = entropy
         self._wall = wall
         self._cipher = Cipher()
-        self._turn = 0
-        self._former: list[State] = []
-        """What counted in an earlier run, if it does not now."""
+        self._join_key_counter = 0
+        self._former: list[SavedKeyring] = []
+        """Saved keyrings that do not match the configured secret."""
         self.secret = secret
-        """The one in the settings when this member started."""
+        """The secret that was configured at startup."""
         self.removed: dict[bytes, int] = {}
-        """The secrets that were removed, each with the time."""
+        """The removed secrets, each with the wall-clock time of its removal."""
         self._use(Keyring((secret,)))
-        states = [] if saved is None else _decoded(saved)
+        states = [] if saved is None else _decode_saved(saved)
         fresh = [state for state in states if not state.at or wall() - state.at < DAY]
         known = next((state for state in fresh if state.knows(secret)), None)
         if known is not None:
@@ -88,14 +92,18 @@ class Channel:
         self._former = [state._replace(at=state.at or wall()) for state in fresh if state != known]
 
     def saved(self) -> bytes:
-        """What the next run has to know."""
-        now = [State(0, self.ring, tuple(self.removed.items()))] if self.ring.version else []
-        states = [(at, ring.encode(), removed) for at, ring, removed in (*now, *self._former[:1])]
+        """Return the record to persist for the next run."""
+        current = (
+            [SavedKeyring(0, self.ring, tuple(self.removed.items()))] if self.ring.version else []
+        )
+        states = [
+            (at, ring.encode(), removed) for at, ring, removed in (*current, *self._former[:1])
+        ]
         data: bytes = msgpack.packb(states)
         return data
 
     def change_secret(self, secret: bytes) -> None:
-        """Begin anew with this secret: no other one counts."""
+        """Replace the keyring with a new one that contains only `secret`."""
         self.secret, self.removed = secret, {}
         self._use(Keyring((secret,)))
 
@@ -103,57 +111,53 @@ class Channel:
         self.ring = ring
         self.mark = ring.mark
         self._keys = dict.fromkeys(map(call_key, ring.secrets))
-        """Those of the valid secrets."""
+        """The join keys of the valid secrets."""
 
     def change(self, ring: Keyring) -> None:
-        """Another keyring counts from now on."""
+        """Switch to `ring`, and remember the secrets it removes."""
         removed = self.removed | dict.fromkeys(self.ring.secrets, self._wall())
-        left = [(each, at) for each, at in removed.items() if each not in ring.secrets]
-        self.removed = dict(left[-REMOVED_MAX:])
+        retained = [(each, at) for each, at in removed.items() if each not in ring.secrets]
+        self.removed = dict(retained[-REMOVED_MAX:])
         self._use(ring)
 
     @property
-    def speaks_2(self) -> bool:
-        """Whether members of release 0.2.0 are still talked to."""
+    def allows_version_2(self) -> bool:
+        """Whether traffic with release 0.2.0 is allowed, which ends at the first keyring change."""
         return not self.ring.version
 
     def lets_in(self, key: bytes, member: bytes) -> bool:
-        """Whether the member with this public key gets in by the key of a call."""
+        """Return whether to admit the public key `member`, which presented the join key `key`."""
         named = member_id(member) in self.ring.stay
         return named or (key in self._keys and not self.ring.closed)
 
     def has_shown_secret(self, public: bytes) -> bool:
-        """Whether the member with this key has introduced itself with a secret that lets anybody
-        in now.
-        """
+        """Return whether the session with `public` began with a secret that admits new members."""
         shown = bool(public) and self.pairs.to(public).call_key in self._keys
         return shown and not self.ring.closed
 
     def call_keys(self) -> list[bytes]:
-        """The keys that open calls."""
+        """Return the join keys to try for decryption, including those removed in the last day."""
         if not self.removed:
             return [*self._keys]
         now = self._wall()
         removed = [call_key(each) for each, at in self.removed.items() if now - at < DAY]
         return [*self._keys, *removed]
 
-    def next_call_key(self) -> bytes:
-        """The key of the next call: one member may know this secret, and another one that."""
+    def next_join_key(self) -> bytes:
+        """Return the next join key in turn, because the recipient may know only some secrets."""
         keys, own = [*self._keys], self.removed.get(self.secret)
         if own is not None and self._wall() - own < DAY:
-            # After changes on two sides, both may know only that.
+            # After concurrent changes, the removed secret may be the only one that both sides know.
             keys.append(call_key(self.secret))
-        self._turn += 1
-        return keys[self._turn % len(keys)]
+        self._join_key_counter += 1
+        return keys[self._join_key_counter % len(keys)]
 
-    def seal_call(self, plain: bytes) -> bytes:
-        """The datagram that says this to whoever has the secret."""
-        key = self.next_call_key()
+    def encrypt_join(self, plain: bytes) -> bytes:
+        """Return a datagram that contains `plain`, encrypted with a join key."""
+        key = self.next_join_key()
         nonce = drawn_nonce(self._entropy, key, plain, NONCE_BYTES)
         return CALL + nonce + self._cipher.seal(plain, CALL, nonce, key)
 
     def open_call(self, datagram: bytes) -> tuple[bytes, bytes]:
-        """What somebody says who has a secret, and the key that it is sealed with; `Dropped` for
-        any other datagram.
-        """
+        """Return the plaintext and the join key that decrypted it, or raise `Dropped`."""
         return self._cipher.open_call(datagram, CALL, self.call_keys)

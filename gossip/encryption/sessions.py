@@ -1,27 +1,30 @@
-"""Pairs: two members have a key of their own, so that nobody else reads, forges or repeats what one
-tells the other.
+"""Pairwise session keys, which provide confidentiality, authentication and replay protection.
 
-    e, E     an X25519 pair of this boot. E is in the member's signed record, and e in memory alone
-    shared   X25519(e, E of the other)
-    pair     40 bytes of BLAKE2b(E of the sender | E of the receiver, key = shared, "coterie pair"):
-             32 are the key of this direction, and 8 are its hint
-    chance   10 bytes of BLAKE2b(plain bytes, key = the pair's, salt = 16 random bytes, "coterie
-             nonce")
-    nonce    hint | number (6) | chance
+Each direction of a session has its own key, derived as follows:
 
-*Nobody waits for a handshake.* The sender introduces itself, by its E, until a datagram of the pair
-has come back. That is sealed with the key of a secret, so without the secret there is nothing to
-compute on, whatever the computer.
+    e, E       the member's X25519 key pair; E is in its signed claim, and e is only in memory
+    shared     X25519(e, remote E)
+    key, hint  BLAKE2b(sender's E | receiver's E, key=shared, person="coterie pair"),
+               split into 32 and 8 bytes
+    suffix     BLAKE2b(plaintext, key=key, salt=16 random bytes, person="coterie nonce"), 10 bytes
+    nonce      hint | sequence number (6 bytes) | suffix
 
-*Repetitions.* Each number is taken once, and counts when the datagram has opened. A pair is known
-for as long as our E, also when the other member has gone: so a repeated introduction does not begin
-it anew.
+The receiver uses the hint to find the session.
 
-*Snapshots.* Two copies of a running machine may draw the same random numbers, so the chance depends
-on the text, too. And a member that learns that it was declared failed renews its E: after a restore
-its numbers may be used up.
+There is no handshake round trip. Until the sender has received a datagram in the session, each of
+its datagrams is an *introduction*, which includes its E encrypted with the join key. An
+eavesdropper without the cluster secret never sees a public key, and so cannot attack X25519 with
+any amount of computing power.
 
-The secret is not in the key of a pair, so changing secrets disturbs no pair.
+A sliding window accepts each sequence number once, and only after authentication. A session is kept
+for as long as the local E, even after the remote member has gone, so a replayed introduction cannot
+reset the window.
+
+Two clones of a VM snapshot may generate the same random numbers, so the nonce also depends on the
+plaintext. A restored member may also reuse sequence numbers. It is then declared failed, and
+rotates its E when it learns of that.
+
+Session keys do not depend on the cluster secret, so rotating the secret does not affect sessions.
 """
 
 from __future__ import annotations
@@ -46,23 +49,24 @@ from coterie.gossip.wire.envelope import (
 )
 
 HINT_BYTES = 8
-NUMBER_BYTES = 6
+SEQUENCE_BYTES = 6
 CHANCE_BYTES = 10
 INTRODUCED_BYTES = KEY_BYTES + TAG_BYTES
-"""What an introduction has more than another datagram."""
+"""The extra size of an introduction compared with other session datagrams."""
 
 WINDOW = 1024
-"""How far behind the greatest number a datagram may arrive. Further ones are taken for repeated."""
+"""Size of the replay window. Datagrams further behind are treated as replays."""
 
 _WINDOW_BITS = (1 << WINDOW) - 1
 
 PAIRS_MAX = 32768
-"""The most pairs that are known, four times as many as there can be members: each boot has another
-E. The oldest is dropped beyond that."""
+"""Maximum number of sessions; the oldest is evicted. This is four times the maximum number of
+members, because every restart creates a new key.
+"""
 
 
 class Pair:
-    """This member and one other, with one E of each."""
+    """The session between one local and one remote X25519 key."""
 
     __slots__ = (
         "answered", "call_key", "hint", "is_shut", "key", "other", "own", "sent", "speaker",
@@ -70,29 +74,33 @@ class Pair:
     )  # fmt: skip
 
     def __init__(self, private: bytes, own: bytes, other: bytes) -> None:
-        shared = _agreed(private, other)
+        shared = _shared_secret(private, other)
         self.own, self.other = own, other
         self.key, self.hint = _direction(shared, own, other)
         self.their_key, self.their_hint = _direction(shared, other, own)
         self.sent = 0
         self.answered = False
-        """Whether the other one knows our E: a datagram of this pair has come back."""
+        """Whether a datagram has arrived in this session, which proves the remote member knows the
+        local public key.
+        """
         self.is_shut = True
-        """Whether nothing counts that the other one says, unless it introduces itself."""
+        """Whether the session is closed, so it accepts only an introduction."""
         self.call_key = b""
-        """The key of the call with which the other one introduced itself, and which it knows."""
+        """The join key the remote member used in its introduction, and therefore knows."""
         self.speaker = ("", 0)
-        """The name and the boot of the other, as its record with this E has them."""
+        """The name and epoch of the remote member, from the claim that contains its public key."""
         self.top = self.taken = 0
-        """The greatest number that was taken, and a bit for each of the `WINDOW` up to it."""
+        """The replay window: the highest accepted sequence number, and a bitmap of the `WINDOW`
+        numbers up to it.
+        """
 
     def is_new(self, number: int) -> bool:
-        """Whether no datagram with this number was taken, as far as that is known."""
-        back = self.top - number
-        return back < 0 or (back < WINDOW and not self.taken >> back & 1)
+        """Return whether the replay window would accept the sequence number `number`."""
+        age = self.top - number
+        return age < 0 or (age < WINDOW and not self.taken >> age & 1)
 
     def take(self, number: int) -> None:
-        """A datagram with this number has opened."""
+        """Mark the sequence number `number` as received."""
         ahead = number - self.top
         if ahead > 0:
             self.taken = (self.taken << ahead | 1) & _WINDOW_BITS if ahead < WINDOW else 1
@@ -101,136 +109,158 @@ class Pair:
             self.taken |= 1 << -ahead
 
 
-def _agreed(private: bytes, other: bytes) -> bytes:
+def _shared_secret(private: bytes, other: bytes) -> bytes:
     try:
         return crypto_scalarmult(private, other)
-    except SodiumError:  # an E that gives the same secret with everybody: it harms its owner
+    # A low-order public key gives a predictable secret, which harms only the key's owner.
+    except SodiumError:
         return bytes(KEY_BYTES)
 
 
 def _direction(shared: bytes, sender: bytes, receiver: bytes) -> tuple[bytes, bytes]:
-    """The key of the datagrams from one member to another, and their hint."""
+    """Derive the key and the hint for datagrams from `sender` to `receiver`."""
     size = KEY_BYTES + HINT_BYTES
-    both = blake2b(sender + receiver, key=shared, digest_size=size, person=b"coterie pair").digest()
-    return both[:KEY_BYTES], both[KEY_BYTES:]
+    derived = blake2b(
+        sender + receiver, key=shared, digest_size=size, person=b"coterie pair"
+    ).digest()
+    return derived[:KEY_BYTES], derived[KEY_BYTES:]
 
 
 class Pairs:
-    """The pairs of this member."""
+    """All of this member's sessions."""
 
     def __init__(self, entropy: Callable[[int], bytes]) -> None:
         self._entropy = entropy
         self._cipher = Cipher()
         self._privates: list[tuple[bytes, bytes]] = []
-        """Our latest X25519 pairs, the newest first, each with its public key."""
+        """The current and the previous local X25519 key pair, as (private, public)."""
         self._pairs: dict[tuple[bytes, bytes], Pair] = {}
-        """By our E and that of the other one."""
+        """The sessions by local and remote public key."""
         self._hints: dict[bytes, Pair] = {}
         self.public = b""
-        """Our E, which is in our record."""
+        """The current local public key, which is advertised in this member's claim."""
         self.renew()
 
     def renew(self) -> bytes:
-        """Make another E. The former one still opens what is on its way."""
+        """Generate a key pair and return its public key.
+
+        The previous key pair is kept, to decrypt datagrams that are in flight.
+        """
         private = self._entropy(KEY_BYTES)
         self.public = crypto_scalarmult_base(private)
         self._privates = [(private, self.public), *self._privates[:1]]
         own = [public for _, public in self._privates]
-        self._forget([pair for pair in self._pairs.values() if pair.own not in own])
+        self._forget([session for session in self._pairs.values() if session.own not in own])
         return self.public
 
     def to(self, other: bytes) -> Pair:
-        """The pair with the member that has this E. A new one is shut."""
-        pair = self._pairs.get((self.public, other))
-        if pair is None:
-            pair = Pair(self._privates[0][0], self.public, other)
-            self._add(pair)
-        return pair
+        """Return the session for the remote public key `other`. A new session starts closed."""
+        session = self._pairs.get((self.public, other))
+        if session is None:
+            session = Pair(self._privates[0][0], self.public, other)
+            self._add(session)
+        return session
 
-    def _add(self, pair: Pair) -> None:
-        self._pairs[pair.own, pair.other] = pair
+    def _add(self, session: Pair) -> None:
+        self._pairs[session.own, session.other] = session
         if len(self._pairs) > PAIRS_MAX:
             self._forget([next(iter(self._pairs.values()))])
 
     def shut_others(self, stay: Collection[bytes]) -> None:
-        """All members but those with these E have to introduce themselves anew. The numbers that
-        were taken stay, or what they said could be repeated.
-        """
-        for pair in self._pairs.values():
-            if pair.other not in stay:
-                pair.answered, pair.call_key, pair.speaker = False, b"", ("", 0)
-                pair.is_shut = True
-                self._hints.pop(pair.their_hint, None)
+        """Close every session whose remote key is not in `stay`, to force a new introduction.
 
-    def open_to(self, pair: Pair) -> None:
-        """From now on, it counts what the other member says."""
-        pair.is_shut = False
-        self._hints[pair.their_hint] = pair
+        The replay windows are kept. Otherwise old datagrams could be replayed.
+        """
+        for session in self._pairs.values():
+            if session.other not in stay:
+                session.answered, session.call_key, session.speaker = False, b"", ("", 0)
+                session.is_shut = True
+                self._hints.pop(session.their_hint, None)
+
+    def open_to(self, session: Pair) -> None:
+        """Accept datagrams in `session` without an introduction."""
+        session.is_shut = False
+        self._hints[session.their_hint] = session
 
     def _forget(self, gone: Iterable[Pair]) -> None:
-        for pair in gone:
-            del self._pairs[pair.own, pair.other]
-            self._hints.pop(pair.their_hint, None)
+        for session in gone:
+            del self._pairs[session.own, session.other]
+            self._hints.pop(session.their_hint, None)
 
-    def seal(self, pair: Pair, plain: bytes, call_key: bytes) -> bytes:
-        """The datagram for the other member; we introduce ourselves with the key of a call."""
-        number = pair.sent = pair.sent + 1
-        key, chance = pair.key, drawn_nonce(self._entropy, pair.key, plain, CHANCE_BYTES)
-        nonce = pair.hint + number.to_bytes(NUMBER_BYTES, "big") + chance
-        if pair.answered:
+    def seal(self, session: Pair, plain: bytes, call_key: bytes) -> bytes:
+        """Encrypt `plain` for `session`. `call_key` is the default key for an introduction."""
+        number = session.sent = session.sent + 1
+        key, suffix = session.key, drawn_nonce(self._entropy, session.key, plain, CHANCE_BYTES)
+        nonce = session.hint + number.to_bytes(SEQUENCE_BYTES, "big") + suffix
+        if session.answered:
             return PAIR + nonce + self._cipher.seal(plain, PAIR, nonce, key)
-        first = self._cipher.seal(pair.own, INTRODUCTION, nonce, pair.call_key or call_key)
-        return INTRODUCTION + nonce + first + self._cipher.seal(plain, INTRODUCTION, nonce, key)
+        encrypted_key = self._cipher.seal(
+            session.own, INTRODUCTION, nonce, session.call_key or call_key
+        )
+        return (
+            INTRODUCTION
+            + nonce
+            + encrypted_key
+            + self._cipher.seal(plain, INTRODUCTION, nonce, key)
+        )
 
     def open(
         self, datagram: bytes, call_keys: Callable[[], Iterable[bytes]]
     ) -> tuple[bytes, Pair, int]:
-        """The plain bytes, the pair and the number of a datagram that nobody has taken yet;
-        `Dropped` for any other. It counts when it is given to `take`.
+        """Decrypt `datagram`, and return its plaintext, session and sequence number.
+
+        The replay window does not change until the caller accepts the datagram with `take`.
+
+        Raises:
+            Dropped: The datagram is invalid, is a replay, or belongs to no known session.
         """
         form, nonce = datagram[:1], datagram[1:HEAD_BYTES]
-        sealed, least = datagram[HEAD_BYTES:], OVERHEAD
+        sealed, overhead = datagram[HEAD_BYTES:], OVERHEAD
         if form == INTRODUCTION:
-            sealed, least = sealed[INTRODUCED_BYTES:], OVERHEAD + INTRODUCED_BYTES
-        if not least < len(datagram) <= MAX_DATAGRAM:
+            sealed, overhead = sealed[INTRODUCED_BYTES:], OVERHEAD + INTRODUCED_BYTES
+        if not overhead < len(datagram) <= MAX_DATAGRAM:
             raise Dropped("size")
-        pair = self._hints.get(nonce[:HINT_BYTES])
-        first = datagram[HEAD_BYTES : HEAD_BYTES + INTRODUCED_BYTES]
-        if pair is None:
+        session = self._hints.get(nonce[:HINT_BYTES])
+        encrypted_key = datagram[HEAD_BYTES : HEAD_BYTES + INTRODUCED_BYTES]
+        if session is None:
             if form == PAIR:
                 raise Dropped("unpaired")
-            pair = self._introduced(first, nonce, call_keys())
+            session = self._session_for_introduction(encrypted_key, nonce, call_keys())
         elif form == INTRODUCTION and all(
-            self._cipher.open(first, form, nonce, key) != pair.other
-            for key in {pair.call_key, *call_keys()} - {b""}
+            self._cipher.open(encrypted_key, form, nonce, key) != session.other
+            for key in {session.call_key, *call_keys()} - {b""}
         ):
-            raise Dropped("unopened")  # altered on its way
-        number = int.from_bytes(nonce[HINT_BYTES : HINT_BYTES + NUMBER_BYTES], "big")
-        if not pair.is_new(number):
+            # The encrypted public key was modified in transit.
+            raise Dropped("unopened")
+        number = int.from_bytes(nonce[HINT_BYTES : HINT_BYTES + SEQUENCE_BYTES], "big")
+        if not session.is_new(number):
             raise Dropped("repeated")
-        plain = self._cipher.open(sealed, form, nonce, pair.their_key)
+        plain = self._cipher.open(sealed, form, nonce, session.their_key)
         if plain is None:
             raise Dropped("unopened")
-        return plain, pair, number
+        return plain, session, number
 
-    def take(self, pair: Pair, number: int) -> None:
-        """A datagram of this pair counts: it is never opened again."""
-        if pair.is_shut:
-            self._add(pair)
-            self.open_to(pair)
-        pair.take(number)
-        pair.answered = True
+    def take(self, session: Pair, number: int) -> None:
+        """Accept a datagram: open its session if necessary, and update the replay window."""
+        if session.is_shut:
+            self._add(session)
+            self.open_to(session)
+        session.take(number)
+        session.answered = True
 
-    def _introduced(self, first: bytes, nonce: bytes, call_keys: Iterable[bytes]) -> Pair:
-        """The pair with a member that introduces itself."""
+    def _session_for_introduction(
+        self, encrypted_key: bytes, nonce: bytes, call_keys: Iterable[bytes]
+    ) -> Pair:
+        """Decrypt the sender's public key, and find or derive the session that matches the hint."""
         for call_key in call_keys:
-            other = self._cipher.open(first, INTRODUCTION, nonce, call_key)
+            other = self._cipher.open(encrypted_key, INTRODUCTION, nonce, call_key)
             if other is None:
                 continue
             for private, own in self._privates:
-                pair = self._pairs.get((own, other)) or Pair(private, own, other)
-                if pair.their_hint == nonce[:HINT_BYTES]:
-                    pair.call_key = call_key
-                    return pair
-            raise Dropped("unpaired")  # it is for an earlier boot, or for another member
+                session = self._pairs.get((own, other)) or Pair(private, own, other)
+                if session.their_hint == nonce[:HINT_BYTES]:
+                    session.call_key = call_key
+                    return session
+            # The datagram is for a discarded local key or for another member.
+            raise Dropped("unpaired")
         raise Dropped("unopened")

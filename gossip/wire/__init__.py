@@ -1,1 +1,1 @@
-"""The wire format: messages, their validation and encoding, and sealed datagrams."""
+"""The wire format: message types, their encoding and validation, and the encrypted envelope."""

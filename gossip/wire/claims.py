@@ -1,4 +1,4 @@
-"""Claims about members as they travel; one whose subject did not sign its record is not decoded."""
+"""Encodes and decodes claims. Decoding rejects a claim that its subject did not sign."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from typing import Any
 
 import msgpack
 
-from coterie.gossip.identity import KEY_BYTES, SIGNATURE_BYTES, is_genuine, packed
+from coterie.gossip.identity import KEY_BYTES, SIGNATURE_BYTES, is_genuine, pack_ip
 from coterie.gossip.member import (
     HOSTS,
-    RIDING_TAGS,
-    RIDING_TAGS_BYTES_2,
+    MAX_INLINE_TAGS,
+    MAX_INLINE_TAGS_BYTES_V2,
     TAGS_HASH_BYTES,
     Address,
     Claim,
     State,
     TagPairs,
-    canonical,
+    canonical_ip,
     tags_ride,
 )
 
@@ -28,40 +28,49 @@ _TYPES = (
     int, str, bytes, bytes, int, int, int, tuple, bytes, int, int, bytes, bytes, str, bool, bytes,
 )  # fmt: skip
 
-MAX_MORE = 64
-"""The most bytes that later versions may add to a record: the largest claim must fit a datagram."""
+MAX_EXTENSIONS_BYTES = 64
+"""Maximum size of `Claim.more`, so the largest claim fits in a datagram."""
 
 port = integer(65535, 1)
-_riding = tuple_of(pair, RIDING_TAGS)
+_inline_tags = tuple_of(pair, MAX_INLINE_TAGS)
 
 
 def claim(value: Any) -> Claim:
-    """The field of a message that is a claim; `Dropped` when its subject did not sign it."""
+    """Validate a claim field. Raise `ValueError` if it is malformed, or `Dropped` if it is
+    forged.
+    """
     if type(value) is not tuple:
         raise ValueError
-    known = value[: len(_TYPES)]  # a later version may say more of what it believes
+    # Ignore fields a later version appends.
+    known = value[: len(_TYPES)]
     if tuple(map(type, known)) != _TYPES:
-        raise ValueError  # here, because True and 1 are one key to the cache below
+        # Check the types before the cache lookup, which treats True and 1 as the same key.
+        raise ValueError
     return _decoded(known)
 
 
 @lru_cache(HOSTS)
 def _decoded(value: Any) -> Claim:
-    """The same claim comes many times, and to many members of one simulation: it is one object."""
-    state, who, key, host, at, epoch, incarnation, tags, tags_hash, *said = value
-    oldest, newest, more, signature, accuser, refused, proof = said
+    """Decode and verify a claim.
+
+    The result is cached, because the same claim arrives many times, and in a simulation at many
+    members.
+    """
+    state, member_name, key, host, port_number, epoch, incarnation, tags, tags_hash, *rest = value
+    oldest, newest, extensions, signature, accuser, refused, proof = rest
     if len(key) != KEY_BYTES or len(signature) != SIGNATURE_BYTES:
         raise ValueError
     if len(proof) != (SIGNATURE_BYTES if accuser else 0):
         raise ValueError
-    if (refused and not accuser) or len(more) > MAX_MORE:
+    if (refused and not accuser) or len(extensions) > MAX_EXTENSIONS_BYTES:
         raise ValueError
+    # A suspect or failed member needs an accuser, and an alive member must not have one.
     if State(state) is not State.LEFT and bool(accuser) != (State(state) is not State.ALIVE):
         raise ValueError
     decoded = Claim(
-        State(state), name(who), key, Address(_host(host), port(at)), u64(epoch), u64(incarnation),
-        _tags(tags, tags_hash), tags_hash, u64(oldest), u64(newest), more, signature,
-        accuser and name(accuser), refused, proof,
+        State(state), name(member_name), key, Address(_host(host), port(port_number)), u64(epoch),
+        u64(incarnation), _tags(tags, tags_hash), tags_hash, u64(oldest), u64(newest), extensions,
+        signature, accuser and name(accuser), refused, proof,
     )  # fmt: skip
     if not is_genuine(decoded):
         raise Dropped("forged")
@@ -69,11 +78,11 @@ def _decoded(value: Any) -> Claim:
 
 
 def _tags(value: Any, tags_hash: bytes) -> TagPairs:
-    """The tags that ride in a claim: none where it has their hash."""
+    """Validate the inline tags, which must be empty if the claim has a tags hash."""
     if tags_hash and (value != () or len(tags_hash) != TAGS_HASH_BYTES):
         raise ValueError
-    tags: TagPairs = value if value == () else _riding(value)
-    if not tags_ride(tags, RIDING_TAGS_BYTES_2):
+    tags: TagPairs = value if value == () else _inline_tags(value)
+    if not tags_ride(tags, MAX_INLINE_TAGS_BYTES_V2):
         raise ValueError
     return tags
 
@@ -81,16 +90,16 @@ def _tags(value: Any, tags_hash: bytes) -> TagPairs:
 def _host(value: bytes) -> str:
     if len(value) not in (4, 16):
         raise ValueError
-    return _unpacked(value)
+    return _format_ip(value)
 
 
 @lru_cache(HOSTS)
-def _unpacked(host: bytes) -> str:
-    return canonical(host)
+def _format_ip(host: bytes) -> str:
+    return canonical_ip(host)
 
 
 def decode_claim(data: bytes) -> Claim:
-    """What `encode_claim` made; `ValueError` or `Dropped` for anything else."""
+    """Parse the output of `encode_claim`. Raise `ValueError` or `Dropped` if it is invalid."""
     try:
         return claim(msgpack.unpackb(data, use_list=False))
     except (TypeError, msgpack.UnpackException) as error:
@@ -98,12 +107,12 @@ def decode_claim(data: bytes) -> Claim:
 
 
 @lru_cache(HOSTS)
-def encode_claim(said: Claim) -> bytes:
-    """One claim, to be put into a frame."""
+def encode_claim(value: Claim) -> bytes:
+    """Encode a claim for inclusion in a frame."""
     fields = (
-        int(said.state), said.name, said.key, packed(said.address.host), said.address.port,
-        said.epoch, said.incarnation, said.tags, said.tags_hash, said.oldest, said.newest,
-        said.more, said.signature, said.accuser, said.refused, said.proof,
+        int(value.state), value.name, value.key, pack_ip(value.address.host), value.address.port,
+        value.epoch, value.incarnation, value.tags, value.tags_hash, value.oldest, value.newest,
+        value.more, value.signature, value.accuser, value.refused, value.proof,
     )  # fmt: skip
     data: bytes = msgpack.packb(fields)
     return data

@@ -1,20 +1,23 @@
-"""Sealed bytes, and the first bytes of a datagram.
+"""The encrypted envelope of a datagram.
 
-    call           0x02 | nonce (24) | sealed with the key of a secret
-    pair           0x03 | nonce (24) | sealed with the key of two members
-    introduction   0x83 | nonce (24) | the sender's public key, sealed with the key of a secret (48)
-                                     | sealed with the key of the two members
+The first byte selects one of three forms:
 
-Sealed with XChaCha20-Poly1305, with the first byte as associated data. A datagram that does not
-open is dropped before anything is parsed or allocated for it. What the keys and nonces are made of
-is in `gossip/encryption/sessions.py`; members of release 0.2.0 seal everything like a call.
+    join          0x02 | nonce (24) | plaintext, encrypted with the join key
+    session       0x03 | nonce (24) | plaintext, encrypted with the session key
+    introduction  0x83 | nonce (24) | sender's public key, encrypted with the join key (48)
+                                    | plaintext, encrypted with the session key
 
-A member may answer a call that it cannot read with a *notice*: a zero byte, the nonce, and the
-versions that the member speaks. It is shorter than any datagram, so it amplifies nothing. It is not
-sealed, for the caller has another secret; but only a host that received the call can quote its
-nonce.
+The cipher is XChaCha20-Poly1305, with the first byte as associated data. A datagram that fails
+authentication is dropped before anything is parsed or allocated for it.
+`gossip/encryption/sessions.py` describes the session keys and nonces. Release 0.2.0 uses the join
+form for all messages.
 
-Without a secret the key is a public constant; the node refuses that on any address but loopback.
+A member that cannot decrypt a join request may reply with a *notice*: a zero byte, the request's
+nonce, and the protocol versions the member speaks. A notice is shorter than any request, so it
+cannot be used for amplification. It is not encrypted, because the two members share no secret, but
+only a host that saw the request can echo its nonce.
+
+Without a secret, the join key is a public constant. The node allows this only on loopback.
 """
 
 from __future__ import annotations
@@ -22,16 +25,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
 
-# What nacl.bindings wraps: its wrappers take 3 us for a small datagram, of which libsodium takes a
-# quarter. They check lengths, which are fixed or checked here, and format the texts of six errors.
-from nacl._sodium import ffi, lib  # type: ignore[import-not-found]
+from .sodium import aead_decrypt, aead_encrypt, ffi
 
-# Fixed by the format.
+# The first byte of each form.
 CALL = b"\x02"
 PAIR = b"\x03"
 INTRODUCTION = b"\x83"
 VERSIONS = frozenset(bytes([version]) for version in range(1, 16)) - {PAIR}
-"""The first byte of calls of other versions, earlier and later, and of this one."""
+"""The first bytes reserved for join requests, in this and in other protocol versions."""
 
 NOTICE = b"\x00"
 NONCE_BYTES = 24
@@ -42,16 +43,17 @@ HEAD_BYTES = len(CALL) + NONCE_BYTES
 OVERHEAD = HEAD_BYTES + TAG_BYTES
 NOTICE_BYTES = len(NOTICE) + NONCE_BYTES + 2
 
-# What passes tunnels and overlays without being cut up.
+# Small enough to pass through tunnels and overlay networks without IP fragmentation.
 MAX_DATAGRAM = 1200
 MAX_PLAIN = MAX_DATAGRAM - OVERHEAD
 
 
-class Dropped(Exception):  # noqa: N818  # it is a verdict, not a fault of ours
-    """A datagram, or the rest of it, is ignored; `reason` is its name in the statistics.
+class Dropped(Exception):  # noqa: N818  # An expected outcome, not an error.
+    """Raised to drop a datagram, or the rest of it. `reason` is the key in the statistics.
 
-    None of its messages was applied when it did not open, did not decode, or came too often. When a
-    payload or a reassembled frame is dropped later, the messages before it have been applied.
+    If decryption, decoding or the rate limit fails, none of the datagram's messages has been
+    applied. If a payload or a reassembled frame is dropped later, the preceding messages have been
+    applied.
     """
 
     def __init__(self, reason: str) -> None:
@@ -60,38 +62,40 @@ class Dropped(Exception):  # noqa: N818  # it is a verdict, not a fault of ours
 
 
 UNOPENED = ("size", "version", "unopened")
-"""The reasons for which a datagram is dropped that another member may have sealed for us."""
+"""The drop reasons that may indicate a member with a different secret or version."""
 
-_seal = lib.crypto_aead_xchacha20poly1305_ietf_encrypt
-_open = lib.crypto_aead_xchacha20poly1305_ietf_decrypt
 _NULL = ffi.NULL
 
 
 def call_key(secret: bytes) -> bytes:
-    """The key for what is said under a secret alone."""
+    """Derive the join key from a cluster secret."""
     return blake2b(secret, digest_size=KEY_BYTES, person=b"coterie datagram").digest()
 
 
 class Cipher:
-    """Seals and opens bytes, for one thread: it has one buffer."""
+    """XChaCha20-Poly1305 with a reusable output buffer. Not thread-safe."""
 
     def __init__(self) -> None:
         self._result = ffi.new("unsigned char[]", MAX_DATAGRAM)
         self._bytes = ffi.buffer(self._result)
 
     def seal(self, plain: bytes, form: bytes, nonce: bytes, key: bytes) -> bytes:
-        """The sealed bytes; `ValueError` when they are too long for a datagram."""
+        """Encrypt `plain`, authenticating `form`. Raise `ValueError` if it exceeds `MAX_PLAIN`."""
         size = len(plain)
-        if size > MAX_PLAIN:  # libsodium would write behind the buffer
+        # Without this check, libsodium would write past the end of the buffer.
+        if size > MAX_PLAIN:
             raise ValueError(f"{size} bytes do not fit into a datagram of {MAX_DATAGRAM}")
-        _seal(self._result, _NULL, plain, size, form, 1, _NULL, nonce, key)
+        aead_encrypt(self._result, _NULL, plain, size, form, 1, _NULL, nonce, key)
         sealed: bytes = self._bytes[: size + TAG_BYTES]
         return sealed
 
     def open(self, sealed: bytes, form: bytes, nonce: bytes, key: bytes) -> bytes | None:
-        """The plain bytes; None where they were sealed with another key, or altered."""
+        """Decrypt `sealed`, or return None if the key is wrong or the data was modified.
+
+        The caller must ensure that `sealed` is no longer than `MAX_DATAGRAM`.
+        """
         size = len(sealed)
-        if _open(self._result, _NULL, _NULL, sealed, size, form, 1, nonce, key):
+        if aead_decrypt(self._result, _NULL, _NULL, sealed, size, form, 1, nonce, key):
             return None
         plain: bytes = self._bytes[: size - TAG_BYTES]
         return plain
@@ -99,8 +103,9 @@ class Cipher:
     def open_call(
         self, datagram: bytes, form: bytes, keys: Callable[[], Iterable[bytes]]
     ) -> tuple[bytes, bytes]:
-        """What a datagram of this form says, and with which of the keys it is sealed; `Dropped` for
-        any other.
+        """Try each of `keys` on a datagram whose first byte must be `form`.
+
+        Return the plaintext and the key that worked, or raise `Dropped`.
         """
         if not OVERHEAD < len(datagram) <= MAX_DATAGRAM:
             raise Dropped("size")
@@ -115,51 +120,52 @@ class Cipher:
 
 
 class Sealer:
-    """Seals and opens datagrams under one secret: calls, and those of earlier versions."""
+    """Encrypts and decrypts datagrams with the join key of a single secret."""
 
     def __init__(
         self,
         secret: bytes,
         entropy: Callable[[int], bytes],
         version: bytes = CALL,
-        mark: Callable[[bytes], bytes] = bytes,
+        transform_nonce: Callable[[bytes], bytes] = bytes,
     ) -> None:
-        """`mark` may change nonces."""
-        self._version, self._mark = version, mark
+        self._version, self._transform_nonce = version, transform_nonce
         self._key = call_key(secret)
         self._entropy = entropy
         self._cipher = Cipher()
 
     def seal(self, plain: bytes) -> bytes:
-        """The datagram that carries `plain`; `ValueError` when it is too long for one."""
-        nonce = self._mark(drawn_nonce(self._entropy, self._key, plain, NONCE_BYTES))
+        """Return a datagram that contains `plain`. Raise `ValueError` if it would be too large."""
+        nonce = self._transform_nonce(drawn_nonce(self._entropy, self._key, plain, NONCE_BYTES))
         return self._version + nonce + self._cipher.seal(plain, self._version, nonce, self._key)
 
     def open(self, datagram: bytes) -> bytes:
-        """The plain bytes of a member's datagram; `Dropped` for any other."""
+        """Return the plaintext of `datagram`, or raise `Dropped`."""
         return self._cipher.open_call(datagram, self._version, lambda: [self._key])[0]
 
 
 def drawn_nonce(entropy: Callable[[int], bytes], key: bytes, plain: bytes, size: int) -> bytes:
-    """A nonce, or the end of one, that also depends on the text: two copies of a running machine
-    may draw the same random numbers.
+    """Generate `size` nonce bytes from fresh entropy and the plaintext.
+
+    Including the plaintext prevents nonce reuse between clones of a running VM, which may generate
+    the same random numbers.
     """
     salt = entropy(SALT_BYTES)
     return blake2b(plain, key=key, salt=salt, digest_size=size, person=b"coterie nonce").digest()
 
 
 def nonce_of(datagram: bytes) -> bytes:
-    """The nonce of a sealed datagram, which a notice about it quotes."""
+    """Return the nonce of a datagram or a notice."""
     return datagram[1:HEAD_BYTES]
 
 
 def encode_notice(datagram: bytes, oldest: int, newest: int) -> bytes:
-    """The notice that this datagram cannot be read by a member that speaks these versions."""
+    """Return a notice that a member with versions `oldest` to `newest` cannot read `datagram`."""
     return NOTICE + nonce_of(datagram) + bytes([oldest, newest])
 
 
 def decode_notice(datagram: bytes) -> tuple[bytes, int, int] | None:
-    """The nonce and the versions of a notice; None for any other datagram."""
+    """Return the nonce and the version range of a notice, or None if `datagram` is no notice."""
     if len(datagram) != NOTICE_BYTES or datagram[:1] != NOTICE:
         return None
     return nonce_of(datagram), datagram[-2], datagram[-1]

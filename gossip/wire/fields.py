@@ -1,4 +1,4 @@
-"""The fields of messages: each is validated before anything behind the codec sees it."""
+"""Validators for message fields. Every field is validated before the protocol sees it."""
 
 from __future__ import annotations
 
@@ -12,21 +12,23 @@ U32 = 2**32 - 1
 U64 = 2**64 - 1
 
 Field = Callable[[Any], Any]
-"""Validates one field and gives it back in its type; raises `ValueError` when it is not."""
+"""Returns a field's validated value, or raises `ValueError`."""
 
 
-def no_map(_: Any) -> Any:
-    """Refuses a map, as the hook of an unpacker: no message has one, and a frame of nothing but
-    empty maps would take eighty times its size in memory.
+def reject_map(_: Any) -> Any:
+    """Reject any msgpack map. Use this as the unpacker's `object_pairs_hook`.
+
+    No message contains a map, and a frame full of empty maps would take eighty times its size in
+    memory.
     """
     raise ValueError
 
 
-def integer(limit: int, least: int = 0) -> Field:
-    """A whole number in these bounds; true and false are none."""
+def integer(limit: int, minimum: int = 0) -> Field:
+    """Return a validator for integers from `minimum` to `limit`. Booleans are rejected."""
 
     def field(value: Any) -> int:
-        if type(value) is not int or not least <= value <= limit:
+        if type(value) is not int or not minimum <= value <= limit:
             raise ValueError
         return value
 
@@ -43,7 +45,7 @@ def blob(value: Any) -> bytes:
 
 
 def blob_of(size: int) -> Field:
-    """Exactly so many bytes."""
+    """Return a validator for byte strings of exactly `size` bytes."""
 
     def field(value: Any) -> bytes:
         if type(value) is not bytes or len(value) != size:
@@ -54,16 +56,16 @@ def blob_of(size: int) -> Field:
 
 
 def name(value: Any) -> str:
-    if type(value) is not str or not names_somebody(value):
+    if type(value) is not str or not is_name_cached(value):
         raise ValueError
     return value
 
 
-names_somebody = lru_cache(HOSTS)(is_name)
+is_name_cached = lru_cache(HOSTS)(is_name)
 
 
 def tuple_of(item: Field, limit: int) -> Field:
-    """At most so many of these."""
+    """Return a validator for tuples of at most `limit` elements, each validated by `item`."""
 
     def field(value: Any) -> tuple[Any, ...]:
         if type(value) is not tuple or len(value) > limit:
@@ -74,7 +76,7 @@ def tuple_of(item: Field, limit: int) -> Field:
 
 
 def pair(value: Any) -> tuple[str, str]:
-    """A tag."""
+    """Validate a tag, which is a pair of strings."""
     if type(value) is not tuple or tuple(map(type, value)) != (str, str):
         raise ValueError
     return value[0], value[1]

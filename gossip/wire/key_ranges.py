@@ -1,6 +1,7 @@
-"""Bounds of key ranges in few bytes: each without what it shares with the one before it.
+"""Prefix compression for the bounds of key ranges.
 
-They are in order, so neighbours mostly differ in their last bytes only.
+The bounds are sorted, so adjacent bounds usually differ only in their last bytes. Each is encoded
+as the length of the prefix it shares with its predecessor, followed by the remaining bytes.
 """
 
 from __future__ import annotations
@@ -14,40 +15,40 @@ from coterie.crdt.keys import common_bytes
 from .envelope import Dropped
 
 SHARED_MAX = 127
-"""The most bytes that a bound shares with the one before it. It also bounds how much larger the
-bounds can be in memory than in the message."""
+"""Maximum length of a shared prefix. This also limits how much a message expands when decoded."""
 
 
 def pack_bounds(bounds: Sequence[bytes]) -> bytes:
-    """Bounds in order; an empty last one is the end of all keys."""
+    """Encode sorted `bounds`. An empty last bound stands for the end of the key space."""
     parts: list[int | bytes] = []
-    before = b""
+    previous = b""
     for bound in bounds:
-        shared = common_bytes(bound[:SHARED_MAX], before)
+        shared = common_bytes(bound[:SHARED_MAX], previous)
         parts += (shared, bound[shared:])
-        before = bound
-    data: bytes = msgpack.packb(parts, use_bin_type=False)  # one byte less for each bound
+        previous = bound
+    # The msgpack string type is one byte shorter per bound than the binary type.
+    data: bytes = msgpack.packb(parts, use_bin_type=False)
     return data
 
 
-def unpack_bounds(data: bytes, most: int) -> list[bytes]:
-    """At most so many bounds, from an untrusted message; `Dropped` when they are malformed, or not
-    in order.
+def unpack_bounds(data: bytes, max_count: int) -> list[bytes]:
+    """Decode up to `max_count` untrusted bounds. Raise `Dropped` if they are invalid or
+    unsorted.
     """
     bounds: list[bytes] = []
-    before = b""
+    previous = b""
     try:
-        parts = msgpack.unpackb(data, raw=True, max_array_len=2 * most, max_map_len=0)
+        parts = msgpack.unpackb(data, raw=True, max_array_len=2 * max_count, max_map_len=0)
         if type(parts) is not list:
             raise ValueError
         for shared, rest in zip(parts[::2], parts[1::2], strict=True):
-            if type(shared) is not int or not 0 <= shared <= min(SHARED_MAX, len(before)):
+            if type(shared) is not int or not 0 <= shared <= min(SHARED_MAX, len(previous)):
                 raise ValueError
-            bound = before[:shared] + rest
-            if bound < before and (bound or 2 * len(bounds) + 2 < len(parts)):
+            bound = previous[:shared] + rest
+            if bound < previous and (bound or 2 * len(bounds) + 2 < len(parts)):
                 raise ValueError
             bounds.append(bound)
-            before = bound
+            previous = bound
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
         raise Dropped("malformed") from None
     return bounds

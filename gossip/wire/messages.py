@@ -1,17 +1,15 @@
-"""The messages between members: typed, and validated before anything behind the codec sees them.
+"""The protocol's message types, and their encoding and validation.
 
-A datagram's plain bytes are one msgpack array `[sender, epoch, recipient, frame, frame, …]`; a
-frame is an array of a kind and the fields of the message in order. Any mixture of frames may share
-a datagram.
+The plaintext of a datagram is one msgpack array, `[sender, epoch, recipient, frame, frame, …]`. A
+*frame* is an encoded message: an array of the message's kind number and its fields in order. Any
+mix of frames can share a datagram.
 
-Members of neighbouring versions understand each other: a kind that this version does not know is
-passed over, and so are fields behind the last one that it knows; a field that an older version does
-not send has a default. A malformed frame or claim is passed over as well, and counted: the others
-in its datagram may be all that keeps a member from being suspected.
+Adjacent protocol versions interoperate. A receiver skips unknown kinds and extra trailing fields,
+and uses defaults for fields an older sender omits. It also skips and counts a malformed frame or
+claim instead of dropping the datagram, because another frame in it may be the ack that prevents a
+false suspicion.
 
-The docstring of each message says when it is sent and what its receiver does.
-
-`docs/wire.md` has the table of kinds; a kind's number is never used again for something else.
+`docs/wire.md` lists all kinds. A kind number is never reused.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from coterie.gossip.coordinates import Coordinate
-from coterie.gossip.identity import packed
+from coterie.gossip.identity import pack_ip
 from coterie.gossip.member import (
     HOSTS,
     MAX_TAGS,
@@ -34,7 +32,7 @@ from coterie.gossip.member import (
     Address,
     Claim,
     TagPairs,
-    canonical,
+    canonical_ip,
     tags_fit,
 )
 
@@ -47,47 +45,49 @@ from .fields import (
     blob,
     blob_of,
     integer,
+    is_name_cached,
     name,
-    names_somebody,
-    no_map,
     pair,
+    reject_map,
     tuple_of,
     u64,
 )
 from .user_messages import USER_KINDS, UserMessage
 
 HASH_BYTES = 8
-"""The size of the hashes that ride on probes."""
+"""The size of the hashes in probes and acks."""
 
 NOT_TO_BE_DONE = 0
-"""The sequence of a `ProbeRequest` that asks for no probe; no other request has it."""
+"""A reserved sequence number that marks a `ProbeRequest` as a status request without a probe."""
 
 CLAIMS_MAX = 64
-"""The most claims in one frame."""
+"""Maximum number of claims in one frame."""
 
 RANGES = 4096
-"""The most ranges of keys in a message."""
+"""Maximum number of key ranges in one message."""
 
 LEAVES = 8192
-"""The most hashes of single leaves in a message."""
+"""Maximum number of leaf hashes in one message."""
 
 LEAF_BYTES = 6
-"""The size of the hash of a single leaf. Among a thousand differences a second, one is missed in a
-hundred years."""
+"""The size of a leaf hash. At a thousand differences per second, a collision hides about one
+difference per century.
+"""
 
 KEY_BYTES = 12
-"""The size of the hash of a limit and its key: others with the same hash would share its count."""
+"""The size of the hash of a rate limit and its key. Keys that collide would share a count."""
 
-QUOTAS_MAX = 4096
-"""The most parts of a limit in one message."""
+MAX_QUOTAS = 4096
+"""Maximum number of quotas in one message."""
 
 BUCKETS = 64
-"""The parts of a member table that are hashed one by one, to find where two tables differ."""
+"""Number of separately hashed buckets in a member table, used to locate differences."""
 
 
 class Probe(NamedTuple):
-    """Sent to one member in each probe interval, and to suspects. If the receiver is `target`, it
-    answers with an `Ack` at once, and compares the hashes with its own.
+    """A SWIM ping, sent to one member per probe interval and to suspects.
+
+    If the receiver is `target`, it responds with an `Ack` and compares the hashes with its own.
     """
 
     sequence: int
@@ -97,12 +97,13 @@ class Probe(NamedTuple):
     table: bytes
     """The hash of the sender's member table."""
     round: int
-    """The greatest probe round that the sender knows of."""
+    """The highest probe round the sender has seen."""
 
 
 class Ack(NamedTuple):
-    """Answers a `Probe`; a relay passes it on as the answer to a `ProbeRequest`. The receiver ends
-    the probe, and compares the hashes with its own.
+    """The response to a `Probe`, which a relay also forwards in response to a `ProbeRequest`.
+
+    The receiver completes the probe and compares the hashes with its own.
     """
 
     sequence: int
@@ -111,74 +112,81 @@ class Ack(NamedTuple):
 
 
 class ProbeRequest(NamedTuple):
-    """Sent to a few relays when a probe was not answered in time, and to further witnesses of a
-    suspect. The receiver probes `target`, and passes on its `Ack`, or answers with a `Nack`.
+    """A SWIM ping-req, sent to relays after a probe times out and to the witnesses of a suspicion.
+
+    The receiver probes `target`, and then forwards the `Ack` or responds with a `Nack`.
     """
 
     sequence: int
-    """`NOT_TO_BE_DONE`: the receiver does not probe, and only tells what it knows better of the
-    target, if anything.
+    """If this is `NOT_TO_BE_DONE`, the receiver does not probe. It only responds with a newer claim
+    about `target`, if it has one.
     """
     target: str
     epoch: int
-    """The boot of the target that is meant."""
+    """The epoch of the target to probe."""
 
 
 class Nack(NamedTuple):
-    """Sent by a relay that got no `Ack` in most of the time that it has. The receiver counts the
-    relay as an accuser of the member, if it accuses the member itself.
+    """Sent by a relay that has received no `Ack` shortly before its deadline.
+
+    If the receiver goes on to suspect the target, it counts the relay as another accuser.
     """
 
     sequence: int
     refused: int
-    """1 when the member's host reported that no process is at the port."""
+    """1 if the relay received an ICMP port unreachable error, otherwise 0."""
     proof: bytes
-    """The relay's signature under its own accusation of the member."""
+    """The relay's signature on its accusation of the target."""
 
 
 class Claims(NamedTuple):
-    """Rides on any datagram while claims are new. The receiver applies them, and spreads those that
-    are news to it.
+    """Recent membership updates, piggybacked on any datagram.
+
+    The receiver applies the claims, and gossips those that change its member table.
     """
 
     claims: tuple[Claim, ...]
     ignored: tuple[str, ...] = ()
-    """Why other claims of the frame are not among them. It does not travel."""
+    """The drop reasons of invalid claims in the frame. This field is not sent."""
 
 
 class Join(NamedTuple):
-    """Sent to join addresses, to failed members and to unknown senders. The receiver applies the
-    claim, and answers with a `Table`.
+    """A join request, sent to seed addresses, failed members and unknown senders.
+
+    The receiver applies the claim and responds with a `Table`.
     """
 
     claim: Claim
     call: int
-    """A number that the `Table` repeats."""
+    """An ID the response echoes."""
 
 
 class Buckets(NamedTuple):
-    """Sent when the hashes of two member tables differ, and go on differing. The receiver answers
-    with a `Table` of the parts whose hashes differ from its own.
+    """Starts a table sync when two member tables keep having different hashes.
+
+    The receiver responds with a `Table` of the buckets whose hashes differ from its own.
     """
 
     hashes: tuple[bytes, ...]
 
 
 class Table(NamedTuple):
-    """Answers a `Join` or `Buckets` with claims of the sender's table. The receiver applies them as
-    hearsay, which is weaker than news.
+    """Claims from the sender's member table, in response to `Join` or `Buckets`.
+
+    The receiver treats them as second-hand state, which it trusts less than a gossiped update.
     """
 
     claims: tuple[Claim, ...]
     call: int
-    """The number of the `Join` that this answers, or 0."""
+    """The ID of the `Join` that this message responds to, or 0."""
     ignored: tuple[str, ...] = ()
     """As in `Claims`."""
 
 
 class Seen(NamedTuple):
-    """Sent to a member whose datagrams come from another address than its claim says. The receiver
-    takes that address for its own when enough members say the same.
+    """The source address observed for a member, sent if it differs from the advertised address.
+
+    The receiver adopts the address once enough members have reported it.
     """
 
     host: str
@@ -186,30 +194,27 @@ class Seen(NamedTuple):
 
 
 class AdmissionRequest(NamedTuple):
-    """Sent by a member that has just started to the others, until they have answered. The receiver
-    answers with an `Admission`.
-    """
+    """Sent by a newly started member to other members, until they respond with an `Admission`."""
 
     known: bytes
-    """The hash of a causal context that the sender has: it need not be sent again."""
+    """The hash of a causal context the sender already has, so the response can omit it."""
 
 
 class Admission(NamedTuple):
-    """Answers an `AdmissionRequest`. A member is ready when all others have admitted it, and all
-    that they held then has arrived.
-    """
+    """The response to an `AdmissionRequest`. See `gossip/readiness.py`."""
 
     standing: int
-    """What the receiver is to the sender: see `Standing` in `gossip/readiness.py`."""
+    """The requester's `AdmissionStatus`."""
     held: bytes
     """The hash of the sender's causal context."""
     context: bytes
-    """That context; empty when the receiver has it."""
+    """The sender's causal context, or empty if the receiver already has it."""
 
 
 class TagsWanted(NamedTuple):
-    """Sent when a claim holds only the hash of large tags. A receiver that has the tags with that
-    hash answers with `TagsOf`.
+    """Requests the tags of a member whose claim has only their hash.
+
+    The receiver responds with `TagsOf` if it has tags with that hash.
     """
 
     name: str
@@ -217,15 +222,17 @@ class TagsWanted(NamedTuple):
 
 
 class TagsOf(NamedTuple):
-    """Answers `TagsWanted`. The receiver keeps the tags if the signed claim has their hash."""
+    """The response to `TagsWanted`. The tags are accepted if they match the signed hash."""
 
     name: str
     tags: TagPairs
 
 
 class Pull(NamedTuple):
-    """Sent when the hashes of two causal contexts differ, and go on differing. The receiver answers
-    with what `context` lacks, as `Delta`s in at most `window` datagrams.
+    """Requests missing updates when two causal contexts keep having different hashes.
+
+    The receiver responds with the updates that are not in `context`, as `Delta` messages in at most
+    `window` datagrams.
     """
 
     session: int
@@ -234,124 +241,127 @@ class Pull(NamedTuple):
 
 
 class Delta(NamedTuple):
-    """Sent when keys have changed (a push, session 0), or in answer to a `Pull`. The receiver joins
-    the keys, with the events that they close, and pushes on what was pushed and is news to it.
+    """Changed keys, either pushed (session 0) or sent in response to a `Pull`.
+
+    The receiver merges the keys and the dots they cover, and forwards pushed changes that were new
+    to it.
     """
 
     session: int
     end: int
-    """Of an answer: 0, or 1 in its last datagram, or 2 there when there is more to pull, or 3 when
-    the receiver lacks events that are in no log any more, and has to compare all keys. Of a push:
-    1 when it went to all members, so that nobody has to pass it on.
+    """In a pull response: 0 if more datagrams follow, 1 if the response is complete, 2 if there is
+    more to pull, or 3 if the log has been truncated and a range sync is needed. In a push: 1 if it
+    was sent to all members and need not be forwarded.
     """
     fragment: bytes
 
 
 class Compare(NamedTuple):
-    """Sent by a member that has to compare all keys. The receiver answers with `Compared`."""
+    """Starts a range sync with the hashes of the sender's key ranges. The response is
+    `Compared`.
+    """
 
     session: int
     ends: bytes
-    """The ends of consecutive ranges of keys, in the form of `key_ranges`; the last one is empty,
-    for the end of all keys."""
+    """The upper bounds of consecutive key ranges, encoded with `key_ranges`. The last bound is
+    empty, for the end of the key space.
+    """
     hashes: bytes
-    """The hash of what the sender has in each range."""
+    """The hash of the sender's data in each range."""
 
 
 class Compared(NamedTuple):
-    """Answers a `Compare`. The receiver requests the other ranges with `Fetch`."""
+    """The response to `Compare`. The receiver requests the ranges that differ with `Fetch`."""
 
     session: int
     same: bytes
-    """A bit for each range, from the lowest bit on: 1 when the sender has the same there."""
+    """A bitmap of the ranges whose hashes match, least significant bit first."""
     context: bytes
-    """What the sender had seen before it hashed the first range."""
+    """The sender's causal context from before it hashed the first range."""
 
 
 class Fetch(NamedTuple):
-    """Sent by a member that lacks something in some ranges of keys. The receiver answers with
-    `Section`s, in at most `window` datagrams.
+    """Requests the data in key ranges that differ.
+
+    The receiver responds with `Section` messages in at most `window` datagrams.
     """
 
     session: int
     window: int
     bounds: bytes
-    """The beginning and the end of each range, in order, in the form of `key_ranges`."""
+    """The lower and upper bound of each range in order, encoded with `key_ranges`."""
     counts: bytes
-    """How many leaves the sender has in each range: a byte for each."""
+    """The number of leaves the sender has in each range, one byte per range."""
     leaves: bytes
-    """The hash of each of these, `LEAF_BYTES` long: they need not be sent."""
+    """The hashes of those leaves, each `LEAF_BYTES` long. The response omits matching leaves."""
 
 
 class Section(NamedTuple):
-    """Answers a `Fetch` with a range of keys, or a part of one. The receiver takes it as the sender
-    has it.
-    """
+    """The sender's data in a key range or a part of it, in response to `Fetch`."""
 
     session: int
     end: int
-    """0, or 1 in the last section of the answer."""
+    """1 in the last message of the response, otherwise 0."""
     place: int
-    """The place of the range in the `Fetch`."""
+    """The index of the range in the request."""
     low: bytes
-    """The first key; empty for the beginning of the range."""
+    """The inclusive lower bound, or empty for the start of the range."""
     high: bytes
-    """The first key after these; empty for the end of the range."""
+    """The exclusive upper bound, or empty for the end of the range."""
     same: bytes
-    """A bit for each leaf of the `Fetch` in the whole range: 1 when the sender has the same one."""
+    """A bitmap over the request's leaves in the whole range, set where the sender's leaf
+    matches.
+    """
     fragment: bytes
-    """All other leaves that it has."""
+    """The sender's remaining leaves."""
 
 
 class BaselineWanted(NamedTuple):
-    """Sent to a member whose message stands on a baseline that is unknown here. The receiver
-    answers with `BaselineOf`.
-    """
+    """Requests an unknown baseline a message refers to. The response is `BaselineOf`."""
 
     id: bytes
     known: bytes
-    """A baseline that the sender has: the answer need not repeat it."""
+    """The ID of a baseline the sender has. The response may be relative to it."""
 
 
 class BaselineOf(NamedTuple):
-    """Answers `BaselineWanted`. The receiver can read messages that stand on the baseline."""
+    """The response to `BaselineWanted`, with which the receiver can decode deferred messages."""
 
     id: bytes
     since: bytes
-    """The baseline to which the events have to be added; or empty."""
+    """The ID of the baseline that `events` is relative to, or empty."""
     events: bytes
 
 
 class QuotasWanted(NamedTuple):
-    """Sent by a member that needs its part of the exact limits in a window. The receiver answers
-    with `QuotasOf`.
-    """
+    """Requests quotas of the exact rate limits for one window. The response is `QuotasOf`."""
 
     group: bytes
-    """The hash of the names that the sender expects."""
+    """The hash of the member names the sender expects."""
     length: int
     """The length of the window in nanoseconds."""
     window: int
     replica: bytes
     quotas: tuple[int, ...]
     clock: int
-    """The wall clock of the sender."""
+    """The sender's wall-clock time."""
 
 
 class QuotasOf(NamedTuple):
-    """Answers `QuotasWanted`. The receiver counts the promises for each quota."""
+    """The response to `QuotasWanted`. The receiver counts the promises for each quota."""
 
     group: bytes
     length: int
     window: int
     replica: bytes
     quotas: tuple[int, ...]
-    """Those of the quotas that the sender has promised to this replica."""
+    """The quotas the sender has promised to `replica`."""
 
 
 class ShareWanted(NamedTuple):
-    """Sent when a member has used up its share of an exact limit. The receiver answers with
-    `ShareOf`, and a repeated question as before.
+    """Asks to borrow capacity after the sender has used up its share of an exact rate limit.
+
+    The receiver responds with `ShareOf`. A duplicate request gets the same response.
     """
 
     replica: bytes
@@ -366,8 +376,9 @@ class ShareWanted(NamedTuple):
 
 
 class ShareOf(NamedTuple):
-    """Answers `ShareWanted`. The receiver may use so much more in that window; it takes the answer
-    of each member once.
+    """The response to `ShareWanted`, which grants `n` more units in the window.
+
+    The receiver counts each member's response only once.
     """
 
     replica: bytes
@@ -376,9 +387,7 @@ class ShareOf(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """One chunk of a frame that is too large for a datagram. The receiver puts the frame together,
-    and asks for missing chunks with `Want`.
-    """
+    """One chunk of a frame that is too large for a datagram. See `gossip/chunking.py`."""
 
     parcel: int
     place: int
@@ -387,45 +396,45 @@ class Piece(NamedTuple):
 
 
 class Want(NamedTuple):
-    """Asks for missing chunks of a frame. The receiver sends them, to the address to which it sent
-    the frame, and to no other.
-    """
+    """Requests chunks of a transfer. They are sent only to the transfer's original destination."""
 
     parcel: int
     places: tuple[int, ...]
 
 
 class KeyringOf(NamedTuple):
-    """Sent to a member that has another keyring. The receiver keeps the one that counts, and tells
-    which one that is.
+    """The sender's keyring, sent to a member with a different fingerprint.
+
+    The receiver keeps the winning keyring and replies with its fingerprint.
     """
 
     keyring: bytes
-    """In the form of `channel/keyring.py`."""
+    """The output of `Keyring.encode`."""
 
 
 class SecretOf(NamedTuple):
-    """Asks which secret is in the settings of the receiver, which answers with its id."""
+    """Requests or reports the ID of a member's configured secret."""
 
     id: bytes
-    """Empty in the question."""
+    """The ID, or empty in a request."""
 
 
 class Position(NamedTuple):
-    """Rides on an `Ack` now and then. The receiver keeps the sender's coordinate, to estimate round
-    trips. On a `Probe`, it asks for the clock of the receiver, which answers with one on its `Ack`:
-    see `gossip/cluster_clock.py`.
+    """The sender's network coordinate and, optionally, a clock reading.
+
+    The coordinate is occasionally piggybacked on an `Ack`. On a `Probe`, the message requests the
+    receiver's clock reading, which returns with the `Ack`. See `gossip/cluster_clock.py`.
     """
 
     coordinate: Coordinate
     question: int = 0
-    """A number that the answer repeats; 0 when this is no question."""
+    """In a clock request, an ID the response must echo. Otherwise 0."""
     answer: int = 0
-    """The number of the question that this answers, or 0."""
+    """In a clock response, the ID of the request. Otherwise 0."""
     wall: int = 0
-    """The wall clock of the sender."""
+    """The sender's wall-clock time."""
     even: int = 0
-    """For how many nanoseconds that has run evenly."""
+    """How long the sender's clock has been stable, in nanoseconds."""
 
 
 Message = (
@@ -462,9 +471,10 @@ Message = (
     | UserMessage
 )
 
-MAX_PIECES = 65536
-"""The chunks of the largest frame: some 70 MiB, for a key travels whole, with up to four concurrent
-values of the largest size."""
+MAX_CHUNKS = 65536
+"""Maximum number of chunks per frame, about 70 MiB. A key is always sent in one frame, and this
+allows four concurrent values of the maximum size.
+"""
 
 
 def _tags(value: Any) -> TagPairs:
@@ -483,31 +493,30 @@ def _coordinate(value: Any) -> Coordinate:
 def _ip(value: Any) -> str:
     if type(value) is not bytes or len(value) not in (4, 16):
         raise ValueError
-    return canonical(value)
+    return canonical_ip(value)
 
 
 _hash = blob_of(HASH_BYTES)
 _replica = blob_of(REPLICA_BYTES)
 _window = (integer(U64, 1), u64)
-_quotas = tuple_of(integer(U32), QUOTAS_MAX)
+_quotas = tuple_of(integer(U32), MAX_QUOTAS)
 _pairs = tuple_of(pair, MAX_TAGS)
 
-# A new message also needs a place in the union `Message`, a `case` in `gossip/dispatch.py`, and a
-# row in `docs/wire.md`. If its answer is larger than itself, it belongs into `_COSTLY` there too:
-# no rate limit holds for the others. The number of a kind is never used for another one: 18 and 19
-# are taken.
+# A new message also needs an entry in the `Message` union, a `case` in `gossip/dispatch.py` and a
+# row in `docs/wire.md`. If its response is larger than the message, add it to `_RATE_LIMITED` in
+# `gossip/dispatch.py` too. Never reuse a kind number; 18 and 19 are retired.
 KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     1: (Probe, (u64, name, _hash, _hash, integer(U32))),
     2: (Ack, (u64, _hash, _hash)),
     3: (ProbeRequest, (u64, name, u64)),
-    4: (Claims, (blob,)),  # see `_claims`
+    4: (Claims, (blob,)),  # Decoded by `_claims`.
     5: (Join, (claim, u64)),
     6: (Buckets, (tuple_of(_hash, BUCKETS),)),
-    7: (Table, (blob, u64)),  # see `_table`
+    7: (Table, (blob, u64)),  # Decoded by `_table`.
     8: (Pull, (u64, integer(256), blob)),
     9: (Delta, (u64, integer(3), blob)),
-    10: (Piece, (u64, integer(MAX_PIECES - 1), integer(MAX_PIECES), blob)),
-    11: (Want, (u64, tuple_of(integer(MAX_PIECES - 1), MAX_PIECES))),
+    10: (Piece, (u64, integer(MAX_CHUNKS - 1), integer(MAX_CHUNKS), blob)),
+    11: (Want, (u64, tuple_of(integer(MAX_CHUNKS - 1), MAX_CHUNKS))),
     12: (Nack, (u64, integer(1), blob)),
     13: (Seen, (_ip, port)),
     14: (TagsWanted, (name, blob_of(TAGS_HASH_BYTES))),
@@ -530,14 +539,15 @@ KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     **USER_KINDS,
 }
 
-_NUMBERS = {message: kind for kind, (message, _) in KINDS.items()}
+_KIND_NUMBERS = {message: kind for kind, (message, _) in KINDS.items()}
 
 
 def encode(message: Message) -> bytes:
-    """The frame of a message; those that hold claims are encoded by `encode_claims` and
-    `encode_join`.
+    """Encode `message` as a frame.
+
+    Messages with claims, addresses or coordinates have their own encoders below.
     """
-    data: bytes = _pack((_NUMBERS[type(message)], *message))
+    data: bytes = _pack((_KIND_NUMBERS[type(message)], *message))
     return data
 
 
@@ -545,63 +555,64 @@ _pack = msgpack.Packer().pack
 
 
 def encode_seen(address: Address) -> bytes:
-    """The frame of a `Seen`."""
-    data: bytes = _pack((_NUMBERS[Seen], packed(address.host), address.port))
+    """Encode a `Seen` frame."""
+    data: bytes = _pack((_KIND_NUMBERS[Seen], pack_ip(address.host), address.port))
     return data
 
 
 def encode_position(coordinate: Coordinate, *clock: int) -> bytes:
-    """The frame of a `Position`, perhaps with what follows the coordinate."""
-    data: bytes = _pack((_NUMBERS[Position], coordinate.packed(), *clock))
+    """Encode a `Position` frame, optionally with the fields of a clock reading."""
+    data: bytes = _pack((_KIND_NUMBERS[Position], coordinate.packed(), *clock))
     return data
 
 
 def encode_claims(claims: list[bytes]) -> bytes:
-    """The frame of `Claims` around encoded claims."""
-    return bytes([0x92, _NUMBERS[Claims], 0xDC, 0, len(claims)]) + b"".join(claims)
+    """Build a `Claims` frame from encoded claims."""
+    return bytes([0x92, _KIND_NUMBERS[Claims], 0xDC, 0, len(claims)]) + b"".join(claims)
 
 
 def encode_table(claims: list[bytes], call: int) -> bytes:
-    """The frame of `Table` around encoded claims."""
-    head = bytes([0x93, _NUMBERS[Table], 0xDC, 0, len(claims)])
+    """Build a `Table` frame from encoded claims."""
+    head = bytes([0x93, _KIND_NUMBERS[Table], 0xDC, 0, len(claims)])
     return head + b"".join(claims) + _pack(call)
 
 
 def encode_join(claim: bytes, call: int) -> bytes:
-    """The frame of `Join` around an encoded claim."""
-    return bytes([0x93, _NUMBERS[Join]]) + claim + _pack(call)
+    """Build a `Join` frame from an encoded claim."""
+    return bytes([0x93, _KIND_NUMBERS[Join]]) + claim + _pack(call)
 
 
 def encode_datagram(sender: bytes, recipient: str, frames: Sequence[bytes]) -> bytes:
-    """The plain bytes of a call; `sender` is `encode_sender`'s, `recipient` the name of the member
-    that it is for, or empty.
+    """Build the plaintext of a datagram in the join form.
+
+    `sender` is the output of `encode_sender`. `recipient` is a member name, or "" for any member.
     """
     return encode_plain(sender, _encode_recipient(recipient), frames)
 
 
-def encode_plain(sender: bytes, third: bytes, frames: Sequence[bytes]) -> bytes:
-    """The plain bytes of a datagram; `third` is what follows the sender, encoded."""
-    return b"".join((_HEADS[len(frames)], sender, third, *frames))
+def encode_plain(sender: bytes, recipient_field: bytes, frames: Sequence[bytes]) -> bytes:
+    """Build the plaintext of a datagram from its encoded parts."""
+    return b"".join((_ARRAY_HEADERS[len(frames)], sender, recipient_field, *frames))
 
 
 def encode_padding(size: int) -> bytes:
-    """A frame of so many bytes, at least five, of a kind that nobody knows."""
+    """Return a frame of `size` bytes (at least 5), with a kind every receiver skips."""
     return b"\x92\x3f\xc5" + (size - 5).to_bytes(2, "big") + bytes(size - 5)
 
 
-_HEADS = [bytes([0xDC, 0, 3 + frames]) for frames in range(253)]
-"""The beginning of a datagram, by the number of its frames."""
+_ARRAY_HEADERS = [bytes([0xDC, 0, 3 + frames]) for frames in range(253)]
+"""The msgpack array header of a datagram, indexed by its number of frames."""
 
 RECIPIENT_BYTES = 5
-"""The most bytes of the recipient in a datagram."""
+"""Maximum size of a datagram's recipient field."""
 
 
 @lru_cache(HOSTS)
-def number_of(name: str) -> int:
-    """The number by which a datagram names its recipient; 0 is any member at its address.
+def name_hash(name: str) -> int:
+    """Return the number that addresses the member `name`, or 0 for any member.
 
-    Without it, a member that got the address of a failed one would be taken for it: a pod with the
-    address of another cluster's dead pod, and a second later both clusters would be one.
+    Naming the recipient prevents mistaken identity when an address is reused. Without it, a pod
+    that got the address of another cluster's dead pod would merge the two clusters.
     """
     if not name:
         return 0
@@ -610,37 +621,37 @@ def number_of(name: str) -> int:
 
 @lru_cache(HOSTS)
 def _encode_recipient(name: str) -> bytes:
-    data: bytes = _pack(number_of(name))
+    data: bytes = _pack(name_hash(name))
     return data
 
 
 @lru_cache(16)
 def encode_mark(mark: int) -> bytes:
-    """What follows the sender in a datagram of a pair: the mark of its keyring."""
+    """Encode a keyring fingerprint, which a session datagram carries in its recipient field."""
     data: bytes = _pack(mark)
     return data
 
 
 def encode_sender(name: str, epoch: int) -> bytes:
-    """The first two items of every datagram of a member."""
+    """Encode the first two elements of a datagram's plaintext."""
     head: bytes = msgpack.packb(name) + msgpack.packb(epoch)
     return head
 
 
-# A named tuple's own constructor is a call in Python around this one.
+# These skip the Python-level `__new__` of the named tuples, since they run for every probe.
 new_probe: Callable[[Any], Probe] = partial(tuple.__new__, Probe)
 new_ack: Callable[[Any], Ack] = partial(tuple.__new__, Ack)
 
 
 def _probe(frame: Any) -> Probe:
-    _, sequence, target, data, table, turn = frame
+    _, sequence, target, data, table, probe_round = frame
     if type(sequence) is not int or sequence < 0 or type(data) is not bytes:
         raise ValueError
     if type(table) is not bytes or not len(data) == len(table) == HASH_BYTES:
         raise ValueError
-    if type(turn) is not int or not 0 <= turn <= U32:
+    if type(probe_round) is not int or not 0 <= probe_round <= U32:
         raise ValueError
-    if type(target) is not str or not names_somebody(target):
+    if type(target) is not str or not is_name_cached(target):
         raise ValueError
     return new_probe(frame[1:])
 
@@ -655,7 +666,7 @@ def _ack(frame: Any) -> Ack:
 
 
 def _decode_claims(value: Any) -> tuple[tuple[Claim, ...], tuple[str, ...]]:
-    """The claims of a frame, and why others were passed over."""
+    """Return the valid claims of a frame, and the drop reasons of the invalid claims."""
     if type(value) is not tuple or len(value) > CLAIMS_MAX:
         raise ValueError
     claims, ignored = [], []
@@ -678,62 +689,70 @@ def _table(frame: Any) -> Table:
     return Table(claims, u64(frame[2]), ignored)
 
 
-_OFTEN: dict[tuple[int, int], Callable[[Any], Message]] = {
+_SPECIALIZED_DECODERS: dict[tuple[int, int], Callable[[Any], Message]] = {
     (1, 6): _probe,
     (2, 4): _ack,
     (4, 2): _claims,
     (7, 3): _table,
 }
-"""Decoders by kind and length. Those of `Probe` and `Ack`, nearly all messages of an idle cluster,
-do what `KINDS` says in one step and not six; those of claims pass over single claims.
+"""Decoders by kind and frame length. For `Probe` and `Ack`, nearly all traffic of an idle cluster,
+they are faster equivalents of the validators in `KINDS`. The other two skip invalid claims
+individually.
 """
 
 
 def decode_frame(frame: Any) -> Message:
-    """The message of one unpacked frame; `ValueError` or `TypeError` when it is malformed,
-    `Dropped` when a later version made it.
+    """Validate an unpacked frame and return its message.
+
+    Raises:
+        ValueError, TypeError: The frame is malformed.
+        Dropped: The kind is unknown, presumably because the sender has a later version.
     """
     if type(frame) is not tuple or not frame or type(frame[0]) is not int:
         raise ValueError
-    often = _OFTEN.get((frame[0], len(frame)))
-    if often is not None:
-        return often(frame)
+    decoder = _SPECIALIZED_DECODERS.get((frame[0], len(frame)))
+    if decoder is not None:
+        return decoder(frame)
     if frame[0] not in KINDS:
         raise Dropped("unknown")
     kind, fields = KINDS[frame[0]]
-    if len(frame) > len(fields) + 1:  # the fields that a later version adds
+    # Ignore fields a later version appends.
+    if len(frame) > len(fields) + 1:
         return decode_frame(frame[: len(fields) + 1])
-    message: Message = kind(*map(call, fields, frame[1:]))  # a field that is not there: its default
+    # Missing trailing fields get their defaults.
+    message: Message = kind(*map(call, fields, frame[1:]))
     return message
 
 
-_unpack: Callable[[bytes], Any] = partial(msgpack.unpackb, use_list=False, object_pairs_hook=no_map)
-"""Unpacks bytes, but no maps."""
+_unpack: Callable[[bytes], Any] = partial(
+    msgpack.unpackb, use_list=False, object_pairs_hook=reject_map
+)
+"""Unpacks msgpack data and rejects maps."""
 
 
 class Opened(NamedTuple):
-    """What a datagram says."""
+    """The decoded contents of a datagram."""
 
     sender: str
     epoch: int
-    """The sender's boot."""
+    """The sender's epoch."""
     recipient: int
-    """In a call, the `number_of` the member that it is for, or 0. In a pair, the mark of the
+    """In the join form, the `name_hash` of the recipient. In a session, the fingerprint of the
     sender's keyring.
     """
     messages: list[Message]
     ignored: list[str]
-    """Why other frames are not among them."""
+    """The drop reasons of the frames that were skipped."""
 
 
-_new_opened: Callable[[Any], Opened] = partial(tuple.__new__, Opened)
+_new_datagram: Callable[[Any], Opened] = partial(tuple.__new__, Opened)
 
 
 def decode_datagram(plain: bytes) -> Opened:
-    """What a datagram says; `Dropped` when it is malformed as a whole."""
+    """Decode a datagram's plaintext. Raise `Dropped` if its outer structure is malformed."""
     try:
         sender, epoch, recipient, *frames = _unpack(plain)
-        if type(sender) is not str or not names_somebody(sender):
+        if type(sender) is not str or not is_name_cached(sender):
             raise ValueError
         if type(epoch) is not int or epoch < 0 or type(recipient) is not int:
             raise ValueError
@@ -748,11 +767,11 @@ def decode_datagram(plain: bytes) -> Opened:
             ignored.append(dropped.reason)
         except (ValueError, TypeError, RecursionError):
             ignored.append("malformed")
-    return _new_opened((sender, epoch, recipient, messages, ignored))
+    return _new_datagram((sender, epoch, recipient, messages, ignored))
 
 
 def decode_parcel(data: bytes) -> Message:
-    """The message of a reassembled frame; `Dropped` when it is malformed."""
+    """Decode a frame that was reassembled from chunks. Raise `Dropped` if it is malformed."""
     try:
         return decode_frame(_unpack(data))
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException):

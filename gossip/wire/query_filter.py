@@ -1,10 +1,10 @@
-"""The filter of a query: it selects members with one of these names, and with all of these tags.
+"""Query filters, which select members by name and by tags.
 
-A tag is compared as text, or against a *pattern* in which `*` stands for any characters and `?` for
-one. Patterns come from other members and are matched by every one of them, so they have to be
-harmless: one takes at most (length of the pattern) times (length of the text) steps, and none of
-them in Python, where so many would stop every member of the cluster for a quarter of a second. A
-regular expression is not harmless: `(a+)+$` against thirty letters would stop them for ever.
+A tag is compared with a literal string or with a glob *pattern*, in which `*` matches any sequence
+and `?` matches one character. Every member evaluates patterns other members send, so matching must
+be cheap. It takes at most `len(pattern) * len(text)` steps, and these run in C; in Python they
+could stall every member for a quarter of a second. Regular expressions are not offered, because
+`(a+)+$` against thirty letters would hang the whole cluster.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from typing import Any, NamedTuple
 from coterie.gossip.member import is_name
 
 MAX_WHERE_BYTES = 256
-"""The largest selection, as the sum of its texts in UTF-8: it rides on the query."""
+"""Maximum total size of a filter's strings in UTF-8. The filter is sent with the query."""
 
 MAX_CONDITIONS = 16
-"""The most names, and the most conditions on tags, of one selection."""
+"""Maximum number of names in a filter, and also of tag conditions."""
 
 
 class Condition(NamedTuple):
-    """A tag that has to be there, with this text, or with one that the pattern fits."""
+    """Requires the tag `key` to equal `text` or, if `pattern` is true, to match it as a glob."""
 
     key: str
     pattern: bool
@@ -31,17 +31,17 @@ class Condition(NamedTuple):
 
 
 class Where(NamedTuple):
-    """A selection of members; without names and conditions, of all. `where` makes one."""
+    """A query filter, created with `where`. An empty filter selects all members."""
 
     names: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
 
     def selects(self, name: str, tags: Mapping[str, str]) -> bool:
-        """Whether a member is among those that are meant."""
+        """Return whether the filter selects the member with this `name` and these `tags`."""
         if self.names and name not in self.names:
             return False
         return all(
-            key in tags and (fits(text, tags[key]) if pattern else tags[key] == text)
+            key in tags and (glob_match(text, tags[key]) if pattern else tags[key] == text)
             for key, pattern, text in self.conditions
         )
 
@@ -52,39 +52,48 @@ def where(
     tags: Mapping[str, str] | None = None,
     patterns: Mapping[str, str] | None = None,
 ) -> Where:
-    """Select members by name, by tags that are equal, and by tags that a pattern fits.
+    """Create a query filter. A member must meet all of the given criteria.
 
-    `ValueError` for a selection that cannot be carried.
+    Args:
+        names: If not empty, the member must have one of these names.
+        tags: Tags that must have exactly these values.
+        patterns: Tags that must match these glob patterns, with `*` and `?` as wildcards.
+
+    Raises:
+        ValueError: The filter is too large, or contains an invalid name or a non-string.
     """
     equal = [Condition(key, False, text) for key, text in (tags or {}).items()]  # noqa: FBT003
-    fitting = [Condition(key, True, text) for key, text in (patterns or {}).items()]  # noqa: FBT003
-    made = Where(tuple(names), tuple(equal + fitting))
-    check(made)
-    return made
+    globs = [Condition(key, True, text) for key, text in (patterns or {}).items()]  # noqa: FBT003
+    selection = Where(tuple(names), tuple(equal + globs))
+    check(selection)
+    return selection
 
 
 def check(selection: Where) -> None:
-    """`ValueError` for a selection that cannot be carried."""
+    """Raise `ValueError` if `selection` is invalid or too large to send."""
     names, conditions = selection
     if len(names) > MAX_CONDITIONS or len(conditions) > MAX_CONDITIONS:
-        raise ValueError(f"a selection has at most {MAX_CONDITIONS} names, and conditions")
+        raise ValueError(
+            f"a filter can have at most {MAX_CONDITIONS} names and {MAX_CONDITIONS} conditions, "
+            f"got {len(names)} and {len(conditions)}"
+        )
     texts: list[Any] = [*names]
     for key, _, text in conditions:
         texts += [key, text]
     if not all(type(text) is str for text in texts):
-        raise ValueError("a selection is made of text")
+        raise ValueError("the names, tags and patterns of a filter must be strings")
     if not all(map(is_name, names)):
-        raise ValueError("a selection has a name that no member can have")
+        raise ValueError(f"invalid member name in filter: {names!r}")
     size = sum(len(text.encode()) for text in texts)
     if size > MAX_WHERE_BYTES:
-        raise ValueError(f"a selection has at most {MAX_WHERE_BYTES} bytes, not {size}")
+        raise ValueError(f"a filter can have at most {MAX_WHERE_BYTES} bytes, got {size}")
 
 
-def fits(pattern: str, text: str) -> bool:
-    """Whether a pattern fits a text.
+def glob_match(pattern: str, text: str) -> bool:
+    """Return whether the glob `pattern` matches all of `text`.
 
-    What stands between two stars is looked for as early as it can be, and never again: a star that
-    took more would leave less to the rest.
+    Each segment between two stars is matched at its earliest position. Backtracking is unnecessary,
+    because a later match would only leave less text for the remaining segments.
     """
     first, *between = pattern.split("*")
     if not between:
@@ -103,9 +112,10 @@ def fits(pattern: str, text: str) -> bool:
 
 
 def _find(part: str, text: str, at: int) -> int:
-    """Where a part without stars is in a text, from `at` on; -1 when nowhere."""
+    """Return the index of the first match of the star-free `part` at or after `at`, or -1."""
     if "?" not in part:
         return text.find(part, at)
-    signs = ["." if sign == "?" else re.escape(sign) for sign in part]
-    found = re.compile("".join(signs), re.DOTALL).search(text, at)  # nothing in it repeats
+    atoms = ["." if char == "?" else re.escape(char) for char in part]
+    # The expression has no quantifiers, so it cannot backtrack exponentially.
+    found = re.compile("".join(atoms), re.DOTALL).search(text, at)
     return found.start() if found else -1

@@ -1,9 +1,11 @@
-"""The messages for users: events, queries and answers, and what keeps them in order.
+"""The messages for user events, queries and RPCs (kinds 20 to 29, 43 and 44).
 
-The kinds 20 to 29, 43 and 44 of `messages`, validated like all others. An *event* is a `Broadcast`
-or a `Query`: both are numbered by the member that they come from (its *origin*), in one sequence
-per boot, and travel in the same way. One that is too large for a datagram travels as several
-`Part`s, each with a number of its own; the event has that of the last one.
+An *event* is a `Broadcast` or a `Query`. The member that creates an event is its *origin*. It
+numbers both types in a single sequence per epoch, and both are gossiped in the same way. In these
+messages, the field `boot` holds the origin's epoch.
+
+An event that is too large for a datagram is split into `Part` messages, each with its own sequence
+number. The event takes the number of its last part.
 """
 
 from __future__ import annotations
@@ -12,62 +14,64 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from .fields import Field, integer, name, no_map, u64
+from .fields import Field, integer, name, reject_map, u64
 from .query_filter import Condition, Where, check
 
 MAX_PAYLOAD = 800
-"""The largest payload, encoded, of an answer, and of an event that travels in one piece; chosen by
-us.
-"""
+"""Maximum encoded payload size of a response, or of an event that is not split into parts."""
 
 MAX_LARGE_PAYLOAD = 66 * 1024
-"""The largest payload of an event, encoded: 64 KiB, and room for what a program puts around them.
-Each member may hold as much for many origins at the same time.
+"""Maximum encoded payload size of an event: 64 KiB, plus room for the application's own framing. A
+member may buffer this much for many origins at the same time.
 """
 
 MAX_DIRECT_PAYLOAD = 16 * 1024 * 1024 + 2048
-"""The largest payload of a query that names its members, and of the answer to it: 16 MiB, and room
-for what a program puts around them.
+"""Maximum payload size of a query to named members, and of its response: 16 MiB, plus room for the
+application's own framing.
 """
 
-MAX_BODY = MAX_DIRECT_PAYLOAD + 1024
-"""The largest body of a call, and of its reply."""
+MAX_RPC_BODY_BYTES = MAX_DIRECT_PAYLOAD + 1024
+"""Maximum size of the body of an RPC request or response."""
 
 MAX_EVENT_BYTES = 1000
-"""The largest event as a frame: beside the longest name of a sender it fits a datagram. A larger
-one travels in parts.
+"""Maximum frame size of an event, which fits in a datagram even with the longest sender name.
+Larger events are split into parts.
 """
 
 PART_BYTES = 900
-"""The content of one part: with the longest name around it, its frame has `MAX_EVENT_BYTES`."""
-
-MAX_PARTS = 80
-"""The most parts of an event: as many as the largest payload needs, with topic and selection."""
-
-MAX_TOPIC_BYTES = 255
-"""The longest topic, in UTF-8."""
-
-MAX_TIMEOUT = 3_600_000
-"""The longest that a query waits, in milliseconds."""
-
-MAX_RELAYS = 4
-"""The most relays that an answer is sent through; each costs one more datagram for each answer."""
-
-MAX_HEADS = 24
-"""The most streams in one `Heads`: they fit a datagram with the longest names, almost always in the
-room beside other frames.
+"""The data size of one part. With the longest origin name, its frame is within
+`MAX_EVENT_BYTES`.
 """
 
-MAX_NUMBERS = 64
-"""The most events in one `Lacking`: as many as members keep."""
+MAX_PARTS = 80
+"""Maximum number of parts per event, enough for the largest payload, topic and filter."""
+
+MAX_TOPIC_BYTES = 255
+"""Maximum length of a topic, in UTF-8."""
+
+MAX_TIMEOUT = 3_600_000
+"""Maximum timeout of a query, in milliseconds."""
+
+MAX_RELAYS = 4
+"""Maximum number of relays per response. Each relay adds a copy of every response."""
+
+MAX_HEADS = 24
+"""Maximum number of streams in one `Heads` message. Even with the longest names, this many almost
+always fit in the spare room of a datagram.
+"""
+
+MAX_NACKED_EVENTS = 64
+"""Maximum number of events in one `Lacking` message, equal to the number that members retain."""
 
 MAX_SEQUENCE = 2**63 - 1
-"""The greatest number of an event: no member broadcasts as often, and a next number always fits."""
+"""Maximum sequence number. It is unreachable in practice, and its successor still fits in 64
+bits.
+"""
 
 
 class Broadcast(NamedTuple):
-    """Sent to all members when a user broadcasts. The receiver passes it on if it is new, and
-    delivers it in order.
+    """A user event for all members. The receiver gossips it if it is new, and delivers it in
+    order.
     """
 
     origin: str
@@ -78,8 +82,10 @@ class Broadcast(NamedTuple):
 
 
 class Query(NamedTuple):
-    """Sent to all members when a user asks. The receiver passes it on if it is new; members that
-    `where` selects ask their users, and send an `Answer` within `timeout` milliseconds.
+    """A query, which is gossiped to all members like a broadcast.
+
+    Members that match `where` pass it to the application, and respond within `timeout`
+    milliseconds.
     """
 
     origin: str
@@ -93,9 +99,10 @@ class Query(NamedTuple):
 
 
 class Part(NamedTuple):
-    """Sent to other members in place of an event that is too large for a datagram: the part at this
-    place, of so many. All of them together are the event without its first three fields. The
-    receiver handles each part like a small event, and delivers the whole when it has the last one.
+    """One of the `total` parts of an event that is too large for a datagram.
+
+    Together, the parts contain the event without its first three fields. The receiver handles each
+    part like a small event, and delivers the whole event after the last part.
     """
 
     origin: str
@@ -107,18 +114,19 @@ class Part(NamedTuple):
 
     @property
     def last(self) -> int:
-        """The number of the last part, and of the event."""
+        """The sequence number of the last part, which is also the event's number."""
         return self.sequence - self.place + self.total - 1
 
     @property
     def is_possible(self) -> bool:
-        """Whether its fields go together."""
+        """Whether the fields are consistent with each other."""
         return self.place < min(self.total, self.sequence) and self.last <= MAX_SEQUENCE
 
 
 class Call(NamedTuple):
-    """Asks this one member for something of a `kind`, until a `Reply` is there. The receiver
-    replies within `timeout` milliseconds, and to each number once.
+    """An RPC request, retransmitted until its `Reply` arrives. See `gossip/rpc.py`.
+
+    The receiver executes each `number` once, and responds within `timeout` milliseconds.
     """
 
     number: int
@@ -128,8 +136,9 @@ class Call(NamedTuple):
 
 
 class Called(NamedTuple):
-    """Sent by a caller again and again in place of a large `Call`: the receiver sends its `Reply`
-    again. Or, with `has_reply`, once after a large one: the receiver can forget it.
+    """Polls for the `Reply` to a chunked request, instead of retransmitting the request.
+
+    With `has_reply` set, it acknowledges a chunked response, so the receiver can free it.
     """
 
     number: int
@@ -137,16 +146,17 @@ class Called(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """The reply to a `Call`, sent again when that comes again."""
+    """An RPC response, resent for every duplicate request or poll."""
 
     number: int
     body: bytes
 
 
 class Answer(NamedTuple):
-    """Sent to the asker of a query, and through relays, until it is acknowledged. The asker answers
-    with `Answered`; any other receiver forwards it to the asker. `payload` is None when the
-    responder has no handler for the topic.
+    """A response to a query, sent directly and through relays until it is acknowledged.
+
+    The query's origin, `asker`, acknowledges it with `Answered`. Any other receiver forwards it to
+    `asker`. `payload` is None if the responder has no handler for the topic.
     """
 
     asker: str
@@ -157,9 +167,7 @@ class Answer(NamedTuple):
 
 
 class Answered(NamedTuple):
-    """Acknowledges an `Answer`. The responder stops sending it; any other receiver forwards this to
-    the responder.
-    """
+    """Acknowledges a response to a query. Any receiver other than `responder` forwards it."""
 
     asker: str
     boot: int
@@ -168,16 +176,19 @@ class Answered(NamedTuple):
 
 
 class Heads(NamedTuple):
-    """Sent after an event, at ever longer pauses, and beside some `Ack`s: the latest event that the
-    sender has of each origin, with its boot and number. The receiver asks for what it lacks.
+    """The latest event the sender has from each origin, as (origin, epoch, sequence number).
+
+    It is sent with backoff after an event, and piggybacked on some acks. The receiver requests any
+    events it is missing.
     """
 
     heads: tuple[tuple[str, int, int], ...]
 
 
 class Lacking(NamedTuple):
-    """Asks for missing events of an origin. The receiver sends those that it keeps; the origin also
-    answers with `Begins` when there are no numbers, or when it does not keep the first of them.
+    """Requests the retransmission of missing events. The receiver sends those that it still has.
+
+    The origin also responds with `Begins` if `numbers` is empty or the first event is gone.
     """
 
     origin: str
@@ -186,8 +197,10 @@ class Lacking(NamedTuple):
 
 
 class Begins(NamedTuple):
-    """Sent by an origin in answer to `Lacking`. The receiver delivers events from `owed` on; of
-    these it reports as lost what it has not got from before `kept`, for the origin has dropped it.
+    """The origin's response to `Lacking`, which states where the receiver's stream starts.
+
+    The receiver delivers events from `owed` onward. The origin has discarded the events before
+    `kept`, so the receiver reports any of them that are still missing as lost.
     """
 
     origin: str
@@ -197,8 +210,9 @@ class Begins(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """Sent to the origin of a burst, now and then: the sender has all its events up to this one.
-    The receiver sends no more than can be repaired.
+    """A cumulative acknowledgement of a burst, sent to its origin periodically.
+
+    The origin uses it for flow control, so it never sends more than it can retransmit.
     """
 
     boot: int
@@ -207,7 +221,7 @@ class Taken(NamedTuple):
 
 Event = Broadcast | Query
 Numbered = Broadcast | Query | Part
-"""What has a number of its own in the sequence of an origin."""
+"""A message that has its own number in the origin's sequence."""
 
 UserMessage = (
     Numbered | Call | Called | Reply | Answer | Answered | Heads | Lacking | Begins | Taken
@@ -215,7 +229,7 @@ UserMessage = (
 
 
 def is_topic(value: Any) -> bool:
-    """Whether this can be a topic: text of 1 to `MAX_TOPIC_BYTES` bytes."""
+    """Return whether `value` is a string of 1 to `MAX_TOPIC_BYTES` bytes."""
     if type(value) is not str:
         return False
     return 0 < len(value.encode(errors="replace")) <= MAX_TOPIC_BYTES
@@ -241,7 +255,7 @@ def _large_payload(value: Any) -> bytes:
 
 
 def _body(value: Any) -> bytes:
-    if type(value) is not bytes or len(value) > MAX_BODY:
+    if type(value) is not bytes or len(value) > MAX_RPC_BODY_BYTES:
         raise ValueError
     return value
 
@@ -252,7 +266,7 @@ def _part(value: Any) -> bytes:
     return value
 
 
-def _perhaps_payload(value: Any) -> bytes | None:
+def _optional_payload(value: Any) -> bytes | None:
     return None if value is None else _payload(value)
 
 
@@ -283,42 +297,42 @@ def _heads(value: Any) -> tuple[tuple[str, int, int], ...]:
 
 
 def _numbers(value: Any) -> tuple[int, ...]:
-    if type(value) is not tuple or len(value) > MAX_NUMBERS:
+    if type(value) is not tuple or len(value) > MAX_NACKED_EVENTS:
         raise ValueError
     return tuple([_sequence(number) for number in value])
 
 
 _sequence = integer(MAX_SEQUENCE, 1)
-_FROM = (name, u64, _sequence)
-_MEANT = (integer(MAX_TIMEOUT), integer(MAX_RELAYS), _where)
+_EVENT_ID = (name, u64, _sequence)
+_QUERY_OPTIONS = (integer(MAX_TIMEOUT), integer(MAX_RELAYS), _where)
 
 USER_KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
-    20: (Broadcast, (*_FROM, _topic, _payload)),
-    21: (Query, (*_FROM, _topic, _payload, *_MEANT)),
-    22: (Answer, (*_FROM, name, _perhaps_payload)),
-    23: (Answered, (*_FROM, name)),
+    20: (Broadcast, (*_EVENT_ID, _topic, _payload)),
+    21: (Query, (*_EVENT_ID, _topic, _payload, *_QUERY_OPTIONS)),
+    22: (Answer, (*_EVENT_ID, name, _optional_payload)),
+    23: (Answered, (*_EVENT_ID, name)),
     24: (Heads, (_heads,)),
     25: (Lacking, (name, u64, _numbers)),
-    26: (Begins, (*_FROM, _sequence)),
-    27: (Part, (*_FROM, integer(MAX_PARTS - 1), integer(MAX_PARTS, 1), _part)),
+    26: (Begins, (*_EVENT_ID, _sequence)),
+    27: (Part, (*_EVENT_ID, integer(MAX_PARTS - 1), integer(MAX_PARTS, 1), _part)),
     28: (Taken, (u64, _sequence)),
     29: (Call, (u64, integer(255), integer(MAX_TIMEOUT), _body)),
     43: (Called, (u64, integer(1))),
     44: (Reply, (u64, _body)),
 }
-"""The kinds of `messages.KINDS` that are for users."""
+"""This module's entries in `messages.KINDS`."""
 
-_NUMBERS = {message: kind for kind, (message, _) in USER_KINDS.items()}
+_KIND_NUMBERS = {message: kind for kind, (message, _) in USER_KINDS.items()}
 
 
 def encode_user(message: UserMessage) -> bytes:
-    """The frame of a message for users."""
-    data: bytes = msgpack.packb((_NUMBERS[type(message)], *message))
+    """Encode `message` as a frame."""
+    data: bytes = msgpack.packb((_KIND_NUMBERS[type(message)], *message))
     return data
 
 
 def decode_numbered(frame: bytes) -> Numbered:
-    """The event or part in a frame that we made ourselves."""
+    """Decode an event or a part from a trusted frame this member encoded."""
     kind, *values = msgpack.unpackb(frame, use_list=False)
     message, fields = USER_KINDS[kind]
     event: Numbered = message(*(field(value) for field, value in zip(fields, values, strict=True)))
@@ -327,36 +341,37 @@ def decode_numbered(frame: bytes) -> Numbered:
 
 # Events that are larger than a datagram.
 
-_LARGE: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
-    _NUMBERS[Broadcast]: (Broadcast, (_topic, _large_payload)),
-    _NUMBERS[Query]: (Query, (_topic, _large_payload, *_MEANT)),
+_LARGE_EVENT_KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
+    _KIND_NUMBERS[Broadcast]: (Broadcast, (_topic, _large_payload)),
+    _KIND_NUMBERS[Query]: (Query, (_topic, _large_payload, *_QUERY_OPTIONS)),
 }
-"""The events that may travel in parts, with their fields behind the number."""
+"""The events that can be split into parts, with the validators for the fields after `sequence`."""
 
 
 def encode_event(event: Event) -> tuple[Event, list[bytes]]:
-    """The frames of an event whose number is the next free one, and the event with the number that
-    it gets: that of its last frame.
+    """Encode `event`, whose `sequence` is the next free number, as one or more frames.
+
+    Return the event, renumbered to match its last frame, and the frames.
     """
     if len(event.payload) <= MAX_PAYLOAD:
         frame = encode_user(event)
         if len(frame) <= MAX_EVENT_BYTES:
             return event, [frame]
-    content: bytes = msgpack.packb((_NUMBERS[type(event)], *event[3:]))
+    content: bytes = msgpack.packb((_KIND_NUMBERS[type(event)], *event[3:]))
     parts = [content[at : at + PART_BYTES] for at in range(0, len(content), PART_BYTES)]
     origin, boot, first = event[:3]
     frames = [
-        encode_user(Part(origin, boot, first + place, place, len(parts), data))
-        for place, data in enumerate(parts)
+        encode_user(Part(origin, boot, first + index, index, len(parts), data))
+        for index, data in enumerate(parts)
     ]
     return event._replace(sequence=first + len(parts) - 1), frames
 
 
 def join_parts(last: Part, content: bytes) -> Event | None:
-    """The event whose last part this is, from the content of all of them; None if it is none."""
+    """Reassemble an event from its `last` part and all parts' data. Return None if malformed."""
     try:
-        kind, *values = msgpack.unpackb(content, use_list=False, object_pairs_hook=no_map)
-        message, fields = _LARGE[kind]
+        kind, *values = msgpack.unpackb(content, use_list=False, object_pairs_hook=reject_map)
+        message, fields = _LARGE_EVENT_KINDS[kind]
         checked = [field(value) for field, value in zip(fields, values, strict=True)]
         event: Event = message(*last[:3], *checked)
     except (ValueError, TypeError, KeyError, RecursionError, msgpack.UnpackException):

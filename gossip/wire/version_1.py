@@ -1,10 +1,11 @@
-"""What members of version 1 of the protocol (coterie 0.1.0) are told.
+"""Warns members that speak protocol version 1 (coterie 0.1.0) that they need an upgrade.
 
-They cannot read the datagrams of this version, and drop them without a word. So a member that finds
-no other one also calls in their language, under a name that says what is wrong: that name is in
-their logs and their lists of members, until the caller leaves again. Any answer tells this side.
+Those members silently drop datagrams of the current version. A member that finds no other member
+therefore also sends join requests in version 1, under a name that describes the problem. The name
+appears in the old members' logs and member lists until the sender leaves again. Any response shows
+the sender that an old member is there.
 
-The data of both stays apart: no message with data is ever sent or read here.
+No data is exchanged, because this module never sends or reads data messages.
 """
 
 from __future__ import annotations
@@ -16,37 +17,36 @@ from typing import Any
 import msgpack
 from nacl.signing import SigningKey
 
-from coterie.gossip.identity import SEED_BYTES, packed
+from coterie.gossip.identity import SEED_BYTES, pack_ip
 from coterie.gossip.member import MAX_NAME_BYTES, Address, State
 
 from .envelope import NONCE_BYTES, Sealer, nonce_of
 
 VERSION_1 = b"\x01"
-MARK_AT = NONCE_BYTES - 8
-"""The end of a nonce marks the datagrams made here: members of this version pass over them."""
+MARKER_OFFSET = NONCE_BYTES - 8
+"""The last bytes of the nonce mark datagrams from this module, so current members skip them."""
 
-NOTICE = " needs newer members: see Upgrading"
-"""The end of the name that members of version 1 see."""
+NAME_SUFFIX = " needs newer members: see Upgrading"
+"""Appended to the member name that version 1 members see."""
 
 
 class Version1:
-    """Datagrams for members of version 1 with the same secret."""
+    """Builds datagrams for version 1 members. `secret` is the configured text, encoded as bytes."""
 
     def __init__(
         self, name: str, epoch: int, secret: bytes, entropy: Callable[[int], bytes]
     ) -> None:
-        """`secret` as version 1 uses it: the bytes of the text."""
         self._sealer = Sealer(secret, entropy, VERSION_1, _marked)
         self._signing = SigningKey(entropy(SEED_BYTES))
-        short = name.encode()[: MAX_NAME_BYTES - len(NOTICE)].decode(errors="ignore").rstrip()
-        self._name, self._epoch = short + NOTICE, epoch
+        short = name.encode()[: MAX_NAME_BYTES - len(NAME_SUFFIX)].decode(errors="ignore").rstrip()
+        self._name, self._epoch = short + NAME_SUFFIX, epoch
 
     def join(self, me: Address) -> bytes:
-        """A call from this address."""
+        """Return a join request that advertises the address `me`."""
         return self._datagram(5, self._claim(State.ALIVE, me), 0)
 
     def leave(self, me: Address) -> bytes:
-        """The news that the caller has left."""
+        """Return a datagram that announces that the placeholder member has left."""
         return self._datagram(4, [self._claim(State.LEFT, me)])
 
     def _datagram(self, *frame: Any) -> bytes:
@@ -58,16 +58,16 @@ class Version1:
         left = state is State.LEFT
         record = ("record", *subject, *me, self._epoch, 0, (), b"", left)
         signature = bytes(self._signing.sign(msgpack.packb(record)).signature)
-        where = (packed(me.host), me.port)
+        where = (pack_ip(me.host), me.port)
         return [int(state), *subject, *where, self._epoch, 0, [], b"", signature, "", False, b""]
 
 
 def is_notice(datagram: bytes) -> bool:
-    """Whether a datagram of version 1 was made here, by a member with any secret."""
+    """Return whether a version 1 datagram was built by this module, with any secret."""
     nonce = nonce_of(datagram)
     return nonce == _marked(nonce)
 
 
 def _marked(nonce: bytes) -> bytes:
-    begin = nonce[:MARK_AT]
-    return begin + blake2b(begin, digest_size=8, person=b"coterie notice").digest()
+    prefix = nonce[:MARKER_OFFSET]
+    return prefix + blake2b(prefix, digest_size=8, person=b"coterie notice").digest()

@@ -1,4 +1,4 @@
-"""Protocol machines without a peer around them."""
+"""Helpers for testing protocol components without a `Peer`."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from coterie.gossip.coordinates import Vivaldi
 from coterie.gossip.hooks import Listener
 from coterie.gossip.member import Claim
 from coterie.gossip.members.membership import Membership
-from coterie.gossip.operator_warnings import Troubles
+from coterie.gossip.operator_warnings import OperatorWarnings
 from coterie.gossip.peer_context import Shared
 from coterie.gossip.random_streams import RandomStreams
 from coterie.gossip.timers import Timers
 
 
 class Ear(Listener):
-    """Hears everything, and does nothing; a test puts in what it needs."""
+    """Hooks that do nothing. A test replaces the methods that it needs."""
 
     def member_changed(self, event: MemberEvent) -> None:
         pass
@@ -59,13 +59,13 @@ class Ear(Listener):
 def table_of(
     me: Claim, key: Any, timing: Timing, timers: Timers, listener: Listener | None = None
 ) -> Membership:
-    """The member table of `me`, which signs with this key."""
+    """Return a member table for `me` that signs with `key`."""
     return Membership(me, key, timing, timers, listener or Ear(), set(), Vivaldi(Random(1)))
 
 
 def shared(membership: Membership, timing: Timing, timers: Timers, outbox: Any) -> Shared:
-    """What a machine is given, around this table."""
+    """Return the component dependencies for `membership`."""
     return Shared(
-        membership, timing, timers, RandomStreams(Random(1)), outbox, Troubles(outbox),
+        membership, timing, timers, RandomStreams(Random(1)), outbox, OperatorWarnings(outbox),
         membership._listener, membership._work,
     )  # fmt: skip

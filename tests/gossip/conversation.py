@@ -1,14 +1,14 @@
-"""Peers driven by hand: no trio, no simulator, one thread of virtual time that a test moves.
+"""A minimal driver that runs peers in virtual time, without trio or the simulator.
 
-A test is a conversation, in the manner of mitmproxy's playbook:
+Tests follow the style of mitmproxy's playbooks:
 
-* *given* some peers (`talk.peer("n0")`, `talk.cluster(5)`) and puppets (`talk.puppet("p")`), who
-  hold the secret and say only what the test makes them say;
-* *when* somebody speaks (`puppet.says(peer, Probe(…))`), something is written, time passes
-  (`talk.run(2.0)`), or the network misbehaves (`talk.loss = 0.3`, `talk.cut(…)`);
-* *expect* what a puppet heard (`puppet.expects(Ack(7, ANY, ANY))`), or what peers believe.
+* *Given* real peers (`net.peer("n0")`, `net.cluster(5)`) and puppets (`net.puppet("p")`). A puppet
+  is a fake member that has the secret and sends what the test specifies.
+* *When* a message is sent (`puppet.says(peer, Probe(…))`), data is written, time passes
+  (`net.run(2.0)`), or the network fails (`net.loss = 0.3`, `net.cut(…)`).
+* *Then* check what a puppet received (`puppet.expects(Ack(7, ANY, ANY))`), or the peers' state.
 
-The driver here does what the docstring of `gossip` asks of a driver, and nothing else.
+The driver implements the contract in the docstring of `coterie.gossip`, and nothing more.
 """
 
 from __future__ import annotations
@@ -65,11 +65,10 @@ from tests.gossip.frames import frame
 
 SECOND = 1_000_000_000
 WALL = 10**18
-"""The wall clock when virtual time begins: some day in 2001, so that it may go back as well."""
+"""The wall-clock time at the start of a test. It is in 2001, so that clocks can also step back."""
 
 MOMENT = SECOND // 20
-"""How much virtual time passes between two looks through all that each peer holds: with much data,
-they take longer than what is tested."""
+"""Minimum virtual time between invariant checks, which would dominate tests with much data."""
 
 SECRET = b"a secret for tests, of 32 bytes."
 
@@ -79,7 +78,7 @@ E = TypeVar("E", bound=UserEffect)
 
 @cache
 def identity(name: str) -> Identity:
-    """The key of a member of this name, always the same."""
+    """Return a deterministic identity key for the member `name`."""
     return Identity(blake2b(name.encode(), digest_size=32, person=b"coterie tests").digest())
 
 
@@ -97,8 +96,10 @@ def claim(
     more: bytes = b"",
     newest: int = PROTOCOL,
 ) -> Claim:
-    """A claim about somebody who need not exist, signed by whoever makes it: the member itself, or
-    `holder` in its name; and `accuser`, when it is an accusation.
+    """Return a signed claim about `name`, which need not be a real peer.
+
+    The record is signed with the key of `holder`, by default `name`. An accusation is signed by
+    `accuser`.
     """
     where = address or Address("10.9.9.9", 7847)
     said = State.LEFT if state is State.LEFT else State.ALIVE
@@ -113,64 +114,65 @@ def claim(
 def accused(
     about: Claim, by: str = "sue", state: State = State.SUSPECT, *, refused: bool = False
 ) -> Claim:
-    """What `by` says of a member in the boot and incarnation that `about` is about."""
+    """Return an accusation by `by` against the epoch and incarnation in `about`."""
     return identity(by).accused(about._replace(state=state, accuser=by, refused=refused))
 
 
 def resigned(known: Claim, holder: str = "", **changes: Any) -> Claim:
-    """What a member says of itself, with changes, signed with its key, or with that of `holder`."""
+    """Return `known` with `changes` applied, signed again by its subject or by `holder`."""
     usual: dict[str, Any] = {"state": State.ALIVE, "accuser": "", "refused": False, "proof": b""}
     name = holder or changes.get("name", known.name)
     return identity(name).signed(known._replace(**usual | {"key": identity(name).key} | changes))
 
 
 NOTHING = Store("nobody", HybridClock(lambda: 1)).summary()
-"""The causal context of a member without data, as it travels."""
+"""The encoded causal context of a member without data."""
 
 
 class Puppet:
-    """A member that is not one: it has an address and the secret, and says what it is told to."""
+    """A fake member with an address and the secret, whose messages the test controls."""
 
     def __init__(
-        self, talk: Conversation, name: str, address: Address, secret: bytes, epoch: int
+        self, net: Conversation, name: str, address: Address, secret: bytes, epoch: int
     ) -> None:
         self.name, self.address, self.epoch = name, address, epoch
         self.sealer = Sealer(secret, Random(f"puppet {name}").randbytes)
         self.polite = False
-        """Whether it answers probes by itself, and agrees with whoever probes it."""
+        """Whether the puppet acks probes automatically, echoing the prober's hashes."""
         self.admits = True
-        """Whether it counts everybody as a member, and says so."""
-        self._talk = talk
-        self._heard: list[tuple[str, Message]] = []
+        """Whether the puppet grants admission requests automatically."""
+        self._talk = net
+        self._received: list[tuple[str, Message]] = []
 
     @property
     def claim(self) -> Claim:
-        """What it would claim of itself."""
+        """The puppet's own alive claim."""
         return claim(self.name, address=self.address, epoch=self.epoch)
 
     def accuses(
         self, about: Claim, state: State = State.SUSPECT, *, refused: bool = False
     ) -> Claim:
-        """What it would say of somebody else, in its own name."""
+        """Return an accusation against `about`, signed by the puppet."""
         return accused(about, self.name, state, refused=refused)
 
     def nack(self, sequence: int, about: Claim, *, refused: bool = False) -> Nack:
-        """Its testimony that a member does not answer."""
+        """Return a signed nack for the member `about`."""
         return Nack(sequence, int(refused), self.accuses(about, refused=refused).proof)
 
     def sealed(self, *frames: bytes, to: str = "") -> bytes:
-        """A datagram around these frames, for the member of this name, or for any."""
+        """Return an encrypted datagram with `frames`, for the member `to` or for any member."""
         sender = encode_sender(self.name, self.epoch)
         return self.sealer.seal(encode_datagram(sender, to, list(frames)))
 
     def says(self, peer: Peer, *messages: Message) -> None:
-        """The peer gets one datagram with these messages, now."""
+        """Deliver one datagram with `messages` to `peer` immediately."""
         self._talk.give(peer, self.sealed(*map(frame, messages)), self.address)
 
     def hears(self, datagram: bytes) -> None:
-        """A datagram arrived here."""
+        """Process a datagram sent to the puppet."""
         if decode_notice(datagram) is not None or datagram[:1] != CALL:
-            return  # it has no key for pairs
+            # A puppet has no session key, so it can only decrypt the join form.
+            return
         sender, _, _, messages, _ = decode_datagram(self.sealer.open(datagram))
         for message in messages:
             if isinstance(message, AdmissionRequest):
@@ -181,32 +183,34 @@ class Puppet:
                 ack = Ack(message.sequence, message.data, message.table)
                 self.says(self._talk.peers[sender], ack)
             else:
-                self._heard.append((sender, message))
+                self._received.append((sender, message))
 
     def heard(self, kind: type[M]) -> list[M]:
-        """The messages of this kind that arrived since the last time anything was looked at."""
-        heard, self._heard = self._heard, []
+        """Return the received messages of type `kind`, and clear all received messages."""
+        heard, self._received = self._received, []
         return [message for _, message in heard if isinstance(message, kind)]
 
     def expects(self, *expected: Message) -> None:
-        """Exactly these messages arrived since the last time, in this order; `ANY` stands for any
-        field. News and positions, which ride on anything, count only if some are expected.
+        """Assert that exactly `expected` was received, in order, and clear the received messages.
+
+        `ANY` matches any field. Piggybacked claims and coordinates are ignored unless `expected`
+        contains a message of that type.
         """
-        riders = {Claims, Position}.difference(map(type, expected))
-        heard = [message for _, message in self._heard if type(message) not in riders]
-        self._heard = []
+        piggybacked = {Claims, Position}.difference(map(type, expected))
+        heard = [message for _, message in self._received if type(message) not in piggybacked]
+        self._received = []
         kinds = [type(message) for message in expected]
         as_expected = [type(message) for message in heard] == kinds and heard == list(expected)
         described = "\n".join(map(str, heard)) or "nothing"
-        assert as_expected, f"{self.name} heard:\n{described}"
+        assert as_expected, f"{self.name} received:\n{described}"
 
 
 class Quoted(bytes):
-    """A datagram that comes back, because a host or a firewall refused it."""
+    """A datagram quoted in an ICMP port unreachable error."""
 
 
 class Conversation:
-    """Peers and puppets on a network in virtual time; see the module's docstring."""
+    """A network of peers and puppets in virtual time."""
 
     def __init__(
         self, *, seed: int = 1, timing: Timing | None = None, delay: float = 0.0005
@@ -217,24 +221,23 @@ class Conversation:
         self.disks: dict[str, dict[bytes, bytes]] = {}
         self._disk_of: dict[Peer, dict[bytes, bytes]] = {}
         self.events: list[tuple[float, str, str, str]] = []
-        """(seconds, who tells, the event's class, about whom)"""
+        """Membership events, as (seconds, observer, event class name, subject)."""
         self.conflicts: list[NameConflict] = []
         self.users: list[tuple[float, str, UserEffect]] = []
-        """(seconds, who tells, what): events, queries and answers."""
+        """User events, queries, responses and warnings, as (seconds, observer, effect)."""
         self.sent = 0
         self.wiretap = Wiretap(SECRET)
         self.woken: Counter[str] = Counter()
         self.wire: list[bytes] = []
-        """Every datagram sent, while `listening`."""
+        """Every datagram sent while `listening` is true."""
         self.listening = False
         self.refuses = False
-        """Whether datagrams to a port without a process, or into a cut, are refused; else they are
-        lost without a word."""
+        """Whether datagrams that cannot be delivered cause an ICMP error instead of silent loss."""
         self.ahead: Counter[str] = Counter()
-        """By how many nanoseconds the wall clock of a peer was set ahead since it booted."""
+        """The offset of each peer's wall clock, in nanoseconds."""
         self.loss = self.duplicate = self.jitter = 0.0
         self.delay_between: Callable[[Address, Address], float] = lambda _, __: delay
-        """One way, in seconds."""
+        """The one-way delay between two addresses, in seconds."""
         self.blocked: Callable[[Address, Address], bool] = lambda _, __: False
         self._checked = -MOMENT
         self._random = Random(seed)
@@ -244,7 +247,7 @@ class Conversation:
         self._boots = 0
         self._ends: dict[Address, Peer | Puppet] = {}
 
-    # Given.
+    # Setup.
 
     def peer(
         self,
@@ -264,9 +267,10 @@ class Conversation:
         one_family: bool = False,
         common_ports: CommonPorts | None = None,
     ) -> Peer:
-        """Boot a peer, in place of one of this name or at this address that ran before. On a
-        `machine`, nobody gave it a name: it has that of the machine, and `name` is for the test. A
-        `host` is the machine of a peer that was given one.
+        """Start a peer, replacing any previous peer with the same name or address.
+
+        If `machine` is given, the peer names itself automatically from that hostname, and `name` is
+        only its label in the test. `host` is the hostname of a peer with a configured name.
         """
         self._boots += 1
         random = Random(f"{self._seed} {name} {self._boots}")
@@ -287,19 +291,19 @@ class Conversation:
         return peer
 
     def cluster(self, count: int) -> list[Peer]:
-        """Peers n0, n1, … that joined through n0 and see each other."""
+        """Start the peers n0, n1, …, join them through n0, and wait until they converge."""
         peers = [self.peer(f"n{i}", join=[where("n0")] if i else ()) for i in range(count)]
         self.until(self.settled, 30)
         return peers
 
     def puppet(self, name: str, *, secret: bytes = SECRET, epoch: int = WALL) -> Puppet:
-        """Somebody whose words the test writes."""
+        """Create a puppet at the default address for `name`."""
         puppet = Puppet(self, name, where(name), secret, epoch)
         self._ends[puppet.address] = puppet
         return puppet
 
     def friend(self, peer: Peer, name: str = "friend") -> Puppet:
-        """A polite puppet that `peer` already holds for a member."""
+        """Create a puppet that has already joined `peer` and acks its probes."""
         puppet = self.puppet(name)
         puppet.polite = True
         puppet.says(peer, Join(puppet.claim, 1))
@@ -307,10 +311,10 @@ class Conversation:
         puppet.heard(Table)
         return puppet
 
-    # When.
+    # Actions.
 
     def run(self, seconds: float) -> None:
-        """Let time pass, and look through all peers, unless that was done just before."""
+        """Advance time, and check the peers' invariants unless they were checked recently."""
         self._pass(seconds)
         if self.now - self._checked >= MOMENT:
             self._check()
@@ -327,51 +331,51 @@ class Conversation:
             peer.check()
 
     def until(self, happened: Callable[[], bool], limit: float) -> float:
-        """Let time pass until something holds; how many seconds that took."""
+        """Advance time until `happened()` is true, and return the elapsed seconds."""
         began = self.now
         while not happened():
             waited = (self.now - began) / SECOND
-            assert waited <= limit, f"it did not happen within {limit} s: {self.views()}"
+            assert waited <= limit, f"condition not met within {limit} s: {self.views()}"
             self._pass(0.05)
         self._check()
         return (self.now - began) / SECOND
 
     def give(self, peer: Peer, datagram: bytes, source: Address) -> None:
-        """A datagram arrives, now."""
+        """Deliver `datagram` to `peer` immediately."""
         peer.receive(datagram, source, self.now)
         self._perform(peer)
 
     def leave(self, peer: Peer) -> None:
-        """The peer is told to leave."""
+        """Start a graceful leave of `peer`."""
         peer.leave(self.now)
         self._perform(peer)
 
     def solicit(self, peer: Peer) -> None:
-        """The peer is told to ask who holds what was written."""
+        """Make `peer` request acknowledgements of its writes."""
         peer.solicit(self.now)
         self._perform(peer)
 
     def broadcast(self, peer: Peer, topic: str, payload: object = None) -> int:
-        """The peer's user tells something to all."""
+        """Broadcast a user event from `peer`."""
         number = peer.broadcast(topic, payload, self.now)
         self._perform(peer)
         return number
 
     def query(self, peer: Peer, topic: str, payload: object = None, **options: Any) -> int:
-        """The peer's user asks something; `timeout` is in seconds."""
+        """Send a query from `peer`. The `timeout` option is in seconds."""
         timeout = round(options.pop("timeout", 1.0) * SECOND)
         number = peer.query(topic, payload, timeout, self.now, **options)
         self._perform(peer)
         return number
 
     def answer(self, peer: Peer, asked: QueryAsked, payload: object) -> bool:
-        """The peer's user answers."""
+        """Respond to a query on `peer`."""
         answered = peer.answer(asked.id, payload, self.now)
         self._perform(peer)
         return answered
 
     def received(self, name: str, topic: str | None = None) -> list[tuple[str, Any]]:
-        """The events that a peer's user was told of, in order: whose, and what."""
+        """Return the user events delivered to the peer `name`, in order, as (origin, payload)."""
         return [
             (effect.origin, effect.payload)
             for _, who, effect in self.users
@@ -379,35 +383,35 @@ class Conversation:
         ]
 
     def effects(self, name: str, kind: type[E]) -> list[E]:
-        """What a peer told its user, of one kind."""
+        """Return the effects of type `kind` that the peer `name` delivered to its application."""
         return [effect for _, who, effect in self.users if who == name and isinstance(effect, kind)]
 
     def kill(self, name: str) -> Peer:
-        """End a peer without a word; what it had persisted stays in `disks`."""
+        """Crash the peer `name`. Its persisted records remain in `disks`."""
         peer = self.peers.pop(name)
         del self._ends[peer.address]
         return peer
 
     def cut(self, *groups: Collection[str]) -> None:
-        """Nothing passes between these groups."""
+        """Partition the network into `groups`."""
         group_of = {where(name): number for number, group in enumerate(groups) for name in group}
         self.blocked = lambda a, b: group_of.get(a) != group_of.get(b)
 
     def heal(self) -> None:
-        """Everything passes again."""
+        """Remove all partitions."""
         self.blocked = lambda _, __: False
 
-    # Expect.
+    # Observations.
 
     def views(self) -> dict[str, dict[str, str]]:
-        """Who believes what of whom."""
+        """Return the state of every member as seen by each peer."""
         return {
             name: {member.name: member.state for member in peer.members()}
             for name, peer in self.peers.items()
         }
 
     def settled(self) -> bool:
-        """Whether every peer sees exactly the running peers alive, and knows that all agree."""
+        """Return whether every running peer has converged and sees exactly those peers as alive."""
         running = [name for name, peer in self.peers.items() if peer.phase == "running"]
         return all(
             [name for name, state in self.views()[name].items() if state == "alive"]
@@ -417,44 +421,46 @@ class Conversation:
         )
 
     def agreed(self) -> bool:
-        """Whether all running peers hold the same data."""
+        """Return whether all running peers have the same data."""
         running = (peer for peer in self.peers.values() if peer.phase == "running")
         return len({peer.digest() for peer in running}) == 1
 
     def overheard(self) -> list[tuple[str, Message]]:
-        """Who said what since `listening` began, to anybody."""
+        """Return the sender and the message for everything captured in `wire`."""
         opened = map(self.wiretap.open, self.wire)
         return [(datagram.sender, message) for datagram in opened for message in datagram.messages]
 
     def told(self, kind: str, about: str | None = None) -> list[tuple[float, str, str, str]]:
-        """The events of a class, about somebody."""
+        """Return the membership events of the class `kind`, optionally only for the member
+        `about`.
+        """
         return [e for e in self.events if e[2] == kind and about in (None, e[3])]
 
     def failed_since(self, at: float) -> list[tuple[float, str, str, str]]:
-        """The events `MemberFailed` after this second."""
+        """Return the `MemberFailed` events after the time `at`, in seconds."""
         return [event for event in self.told("MemberFailed") if event[0] > at]
 
     # The driver.
 
     def _step(self) -> None:
-        at, _, address, what, source = heappop(self._agenda)
+        at, _, address, item, source = heappop(self._agenda)
         self.now = at
         end = self._ends.get(address)
-        if isinstance(what, Peer):
-            due = what.next_wake
-            if end is what and due is not None and due <= at:
-                self.woken[what.name] += 1
-                what.wake(at)
-                self._perform(what)
-        elif isinstance(end, Peer) and isinstance(what, Quoted):
-            end.refused(what, at)
+        if isinstance(item, Peer):
+            due = item.next_wake
+            if end is item and due is not None and due <= at:
+                self.woken[item.name] += 1
+                item.wake(at)
+                self._perform(item)
+        elif isinstance(end, Peer) and isinstance(item, Quoted):
+            end.refused(item, at)
             self._perform(end)
         elif isinstance(end, Peer):
-            self.give(end, what, source)
+            self.give(end, item, source)
         elif end is not None:
-            end.hears(what)
-        elif self.refuses and not isinstance(what, Quoted | Peer):
-            self._plan(at, source, Quoted(what), address)
+            end.hears(item)
+        elif self.refuses and not isinstance(item, Quoted | Peer):
+            self._plan(at, source, Quoted(item), address)
 
     def _perform(self, peer: Peer) -> None:
         for effect in peer.effects():
@@ -468,8 +474,13 @@ class Conversation:
                         peer.saved(self.now)
                         self._perform(peer)
                 case MemberEvent():
-                    told = (self.now / SECOND, peer.name, type(effect).__name__, effect.member.name)
-                    self.events.append(told)
+                    event = (
+                        self.now / SECOND,
+                        peer.name,
+                        type(effect).__name__,
+                        effect.member.name,
+                    )
+                    self.events.append(event)
                     if isinstance(effect, NameConflict):
                         self.conflicts.append(effect)
                 case (
@@ -508,17 +519,17 @@ class Conversation:
         if peer.next_wake is not None:
             self._plan(max(peer.next_wake, self.now), peer.address, peer, peer.address)
 
-    def _plan(self, at: int, address: Address, what: bytes | Peer, source: Address) -> None:
+    def _plan(self, at: int, address: Address, item: bytes | Peer, source: Address) -> None:
         self._count += 1
-        heappush(self._agenda, (at, self._count, address, what, source))
+        heappush(self._agenda, (at, self._count, address, item, source))
 
 
 def where(name: str) -> Address:
-    """The address of a name, when the test does not say otherwise."""
+    """Return the default address for the member `name`."""
     host = int.from_bytes(name.encode()[-2:], "big")
     return Address(f"10.0.{host >> 8}.{host & 255}", 7847)
 
 
 def hashes(peer: Peer) -> tuple[bytes, bytes]:
-    """What a peer says of its data and of its member table in probes and answers."""
+    """Return the data hash and the table hash that `peer` sends in probes and acks."""
     return peer._replication.hash(), peer._membership.digest

@@ -1,4 +1,4 @@
-"""The frame of any message."""
+"""Encodes any message type as a frame."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from coterie.gossip.wire.messages import (
 
 
 def frame(message: Message) -> bytes:
-    """The frame of any message, also of those that hold claims."""
+    """Encode `message`, using its specialized encoder if it has one."""
     match message:
         case Claims():
             return encode_claims([encode_claim(claim) for claim in message.claims])

@@ -1,4 +1,4 @@
-"""A prober among members that a test speaks for."""
+"""A harness for one prober, in which the test plays all other members."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ ORIGIN = Recipient(Address("10.5.5.5", 5))
 NAMES = ("a", "b", "c", "d", "e", "f", "g")
 
 
-def _place(to: Destination) -> Any:
-    """The address of a member, or the recipient that is none."""
+def _recipient_key(to: Destination) -> Any:
+    """Return the address of a claim, or a `Recipient` unchanged."""
     return to if isinstance(to, Recipient) else to.address
 
 
 class Script:
-    """A prober among members, with everything that it sends."""
+    """Runs a prober, and acts as its outbox to record what it sends."""
 
     def __init__(self, *names: str, timing: Timing = TIMING) -> None:
         self.timing = timing
@@ -35,16 +35,16 @@ class Script:
         self.requests: list[tuple[Address, Message]] = []
         self.told: list[tuple[Address, Claim]] = []
         me = claim("me")
-        ear = Ear()
-        self.membership = table_of(me, identity("me"), timing, self.timers, ear)
+        hooks = Ear()
+        self.membership = table_of(me, identity("me"), timing, self.timers, hooks)
         outbox: Any = self
         self.prober = Prober(
             shared(self.membership, timing, self.timers, outbox), Refusals(Counter()),
             data=lambda: b"", measured=lambda _, __: None, repeat=lambda _: None,
         )  # fmt: skip
         self.prober.send_probe = self._probe  # type: ignore[method-assign]
-        ear.is_contested = self.prober.challenge  # type: ignore[method-assign]
-        ear.is_suspected = self.prober.on_suspicion  # type: ignore[method-assign]
+        hooks.is_contested = self.prober.challenge  # type: ignore[method-assign]
+        hooks.is_suspected = self.prober.on_suspicion  # type: ignore[method-assign]
         self.now = 0
         for name in names:
             self.membership.apply(claim(name, address=where(name)), -60 * SECOND)
@@ -54,32 +54,32 @@ class Script:
         self.probes.append((sequence, target.name))
 
     def send_message(self, to: Destination, message: Message) -> None:
-        self.requests.append((_place(to), message))
+        self.requests.append((_recipient_key(to), message))
 
     def introduce_again(self, to: Claim) -> None:
-        """Members of a script have no keys."""
+        """Do nothing, because this harness has no sessions."""
 
     def send_claim(self, to: Destination, about: Claim) -> None:
-        self.told.append((_place(to), about))
+        self.told.append((_recipient_key(to), about))
 
     def send_about(self, to: Destination, about: Claim, message: Message) -> None:
         self.send_claim(to, about)
         self.send_message(to, message)
 
     def wait(self, until: int) -> None:
-        """Wake whenever it is due."""
+        """Advance to `until`, firing each timer on time."""
         while (at := self.timers.next) is not None and at <= until:
             self.oversleep(at)
         self.now = until
 
     def oversleep(self, until: int) -> None:
-        """Wake once, however late that is."""
+        """Jump to `until`, and fire all due timers then."""
         self.now = until
         for action in self.timers.due(until):
             action(until)
 
     def to_first_probe(self) -> int:
-        """The number of the first probe, just sent."""
+        """Advance until the first probe is sent, and return its sequence number."""
         while not self.probes:
             self.wait(self.now + SECOND // 100)
         return self.probes[-1][0]
@@ -88,7 +88,7 @@ class Script:
         return self.prober.on_ack(sequence, sender, epoch, self.now)
 
     def to_indirect(self) -> tuple[str, list[str]]:
-        """Nobody answers: who was probed, and who was asked to try."""
+        """Let the first probe time out, and return the names of its target and of the relays."""
         self.to_first_probe()
         target = self.probes[0][1]
         self.wait(self.now + self.timing.probe_timeout)
@@ -96,13 +96,13 @@ class Script:
         return target, [by_address[to] for to, _ in self.requests]
 
     def nack(self, witness: str, target: str, *, refused: bool = False, number: int = 0) -> None:
-        """A witness says that it got no answer."""
+        """Deliver a nack about `target` from `witness`."""
         proof = accused(claim(target, address=where(target)), witness, refused=refused).proof
         sequence = number or self.probes[0][0]
         self.prober.on_nack(Nack(sequence, int(refused), proof), witness, self.now)
 
     def refuse(self, sequence: int) -> None:
-        """The host where this probe went says that nobody is there."""
+        """Deliver an ICMP port unreachable error for the probe `sequence`."""
         self.prober.refused(sequence, self.now)
 
     def states(self) -> set[State]:

@@ -1,4 +1,4 @@
-"""A table of members whose clock a test moves, and claims to tell it."""
+"""A member table with a manual clock, and factories for claims to apply to it."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ ALIVE, SUSPECT, FAILED, LEFT = State
 ME = claim("me", address=Address("10.0.0.1", 1), epoch=5)
 LAN = Timing.lan()
 CROWD = ("sue", "ann", "joe", "kim")
-"""Who accuses others here, and is known for it."""
+"""Established members that can act as accusers."""
 
 LONG = LAN.suspicion_timeout(6, 1)
-"""How long bob has to refute among these, while one accuses him."""
+"""Bob's suspicion timeout with a single accuser."""
 
 SHORT = LAN.suspicion_timeout(6, 4)
-"""And at least."""
+"""Bob's suspicion timeout when the suspicion is fully confirmed."""
 
 
 class Table(Membership):
-    """A table whose events are noted, with a clock that the test moves."""
+    """A member table that records its events, and whose timers the test fires."""
 
     def __init__(
         self, me: Claim = ME, timing: Timing | None = None, known: tuple[str, ...] = CROWD
@@ -35,14 +35,14 @@ class Table(Membership):
         self.told: list[tuple[str, str]] = []
         self.clock = Timers()
         self.ear = Ear()
-        self.ear.member_changed = self._note  # type: ignore[method-assign]
+        self.ear.member_changed = self._record_event  # type: ignore[method-assign]
         vivaldi = Vivaldi(Random(1))
         super().__init__(me, identity("me"), timing or LAN, self.clock, self.ear, set(), vivaldi)
-        # They were there long before: who has just come accuses nobody.
+        # Add these members in the past, because accusations from new members are ignored.
         self.hear(*(claim(name, epoch=1) for name in known), now=-60 * SECOND, hearsay=True)
         self.told.clear()
 
-    def _note(self, event: MemberEvent) -> None:
+    def _record_event(self, event: MemberEvent) -> None:
         self.told.append((type(event).__name__.removeprefix("Member"), event.member.name))
 
     def hear(self, *claims: Claim, now: int = 0, hearsay: bool = False) -> None:
@@ -72,7 +72,7 @@ def bob(state: State = ALIVE, incarnation: int = 0, epoch: int = 1, by: str = "s
 
 
 def my(**changes: Any) -> Claim:
-    """What might be said of us, signed with our key."""
+    """Return a claim about the local member with `changes` applied, signed with its key."""
     state = changes.pop("state", ALIVE)
-    said = resigned(ME, "me", **changes, state=state if state is LEFT else ALIVE)
-    return accused(said, "sue", state) if state in (SUSPECT, FAILED) else said
+    record = resigned(ME, "me", **changes, state=state if state is LEFT else ALIVE)
+    return accused(record, "sue", state) if state in (SUSPECT, FAILED) else record

@@ -1,4 +1,4 @@
-"""Frames larger than a datagram arrive whole or are dropped, whatever the network does."""
+"""Chunked frames arrive complete or not at all, under loss, duplication and reordering."""
 
 from __future__ import annotations
 
@@ -11,68 +11,70 @@ from hypothesis import strategies as st
 
 from coterie.gossip import Address
 from coterie.gossip import chunking as module
-from coterie.gossip.chunking import MAX_TRIES, WINDOW, Chunks
+from coterie.gossip.chunking import MAX_RETRIES, WINDOW, Chunker
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.envelope import Dropped
-from coterie.gossip.wire.messages import MAX_PIECES, Message, Piece, Want, decode_parcel
+from coterie.gossip.wire.messages import MAX_CHUNKS, Message, Piece, Want, decode_parcel
 
 HERE, THERE = Address("10.0.0.1", 1), Address("10.0.0.2", 2)
-PATIENCE = 100
+TIMEOUT = 100
 
 
-class End:
-    """One end: what it sent, and what it was delivered."""
+class Endpoint:
+    """A chunker that records the messages it sends and the frames it reassembles."""
 
     def __init__(self, first: int = 0) -> None:
         self.timers = Timers()
         self.sent: list[Message] = []
         self.delivered: list[bytes] = []
-        self.chunks = Chunks(
-            timers=self.timers, first=first, patience=PATIENCE, piece_bytes=10,
+        self.chunks = Chunker(
+            timers=self.timers, first=first, timeout=TIMEOUT, chunk_bytes=10,
             send=lambda _, message: self.sent.append(message),
         )  # fmt: skip
 
-    def takes(self, message: Message, now: int = 0) -> None:
+    def receive(self, message: Message, now: int = 0) -> None:
         if isinstance(message, Piece):
-            frame = self.chunks.on_piece(message, "bob", HERE, now)
+            frame = self.chunks.on_chunk(message, "bob", HERE, now)
             if frame is not None:
                 self.delivered.append(frame)
         elif isinstance(message, Want):
-            self.chunks.on_want(message)
+            self.chunks.on_chunk_request(message)
 
     def wake(self, now: int) -> None:
         for action in self.timers.due(now):
             action(now)
 
-    def out(self) -> list[Message]:
+    def take_sent(self) -> list[Message]:
         sent, self.sent = self.sent, []
         return sent
 
 
-def exchange(sender: End, receiver: End, random: Random, loss: float, twice: float) -> int:
-    """Exchange until nobody has anything to say; how long that took."""
-    for now in range(0, 200 * PATIENCE, PATIENCE):
-        under_way = sender.out()
-        while under_way:
-            random.shuffle(under_way)
-            for message in under_way:
-                for _ in range((random.random() >= loss) * (1 + (random.random() < twice))):
-                    receiver.takes(message, now)
-            for message in receiver.out():
+def exchange(
+    sender: Endpoint, receiver: Endpoint, random: Random, loss: float, duplication: float
+) -> int:
+    """Exchange messages until both sides are idle, and return the elapsed time."""
+    for now in range(0, 200 * TIMEOUT, TIMEOUT):
+        in_flight = sender.take_sent()
+        while in_flight:
+            random.shuffle(in_flight)
+            for message in in_flight:
+                for _ in range((random.random() >= loss) * (1 + (random.random() < duplication))):
+                    receiver.receive(message, now)
+            for message in receiver.take_sent():
                 if random.random() >= loss:
-                    sender.takes(message, now)
-            under_way = sender.out()
+                    sender.receive(message, now)
+            in_flight = sender.take_sent()
         if receiver.timers.next is None:
             return now
-        receiver.wake(now + PATIENCE)
-        for message in receiver.out():
-            sender.takes(message, now)
-    raise AssertionError("the two never stop talking")
+        receiver.wake(now + TIMEOUT)
+        for message in receiver.take_sent():
+            sender.receive(message, now)
+    raise AssertionError("the exchange did not finish")
 
 
 @pytest.mark.parametrize("size", [1, 10, 11, 320, 321, 640, 3333])
-def test_a_frame_arrives_whole_and_its_memory_is_given_back(size: int) -> None:
-    sender, receiver = End(), End()
+def test_frame_is_reassembled_and_its_buffer_is_freed(size: int) -> None:
+    sender, receiver = Endpoint(), Endpoint()
     frame = Random(size).randbytes(size)
     sender.chunks.ship(THERE, frame)
     assert len(sender.sent) == min(WINDOW, -(-size // 10))
@@ -84,8 +86,8 @@ def test_a_frame_arrives_whole_and_its_memory_is_given_back(size: int) -> None:
 
 @given(st.integers(1, 900), st.randoms(use_true_random=False))
 @settings(max_examples=60, deadline=None)
-def test_loss_duplicates_and_any_order_are_overcome(size: int, random: Random) -> None:
-    sender, receiver = End(), End()
+def test_loss_duplication_and_reordering_never_corrupt_a_frame(size: int, random: Random) -> None:
+    sender, receiver = Endpoint(), Endpoint()
     frames = [b"1" + random.randbytes(size), b"2" + random.randbytes(size)]
     for frame in frames:
         sender.chunks.ship(THERE, frame)
@@ -95,118 +97,119 @@ def test_loss_duplicates_and_any_order_are_overcome(size: int, random: Random) -
     assert len(receiver.delivered) == len(set(receiver.delivered))
 
 
-def test_a_late_copy_of_a_piece_does_not_begin_the_parcel_again() -> None:
-    sender, receiver = End(), End()
+def test_late_duplicate_does_not_restart_a_transfer() -> None:
+    sender, receiver = Endpoint(), Endpoint()
     sender.chunks.ship(THERE, bytes(100))
-    pieces = sender.out()
-    for piece in [*pieces, *pieces]:
-        receiver.takes(piece)
+    chunks = sender.take_sent()
+    for chunk in [*chunks, *chunks]:
+        receiver.receive(chunk)
     assert receiver.delivered == [bytes(100)]
     assert receiver.timers.next is None
-    assert receiver.out() == []
+    assert receiver.take_sent() == []
 
 
-def test_pieces_of_two_boots_of_a_sender_are_never_put_together() -> None:
-    """Numbers start at random, for both boots have the same address."""
-    before, after, receiver = End(first=1000), End(first=77), End()
+def test_chunks_from_before_and_after_a_restart_are_not_combined() -> None:
+    """Transfer numbers start at a random value, because both runs have the same address."""
+    before, after, receiver = Endpoint(first=1000), Endpoint(first=77), Endpoint()
     before.chunks.ship(THERE, b"a" * 40)
     after.chunks.ship(THERE, b"b" * 40)
-    for piece in before.out()[:2] + after.out():
-        receiver.takes(piece)
+    for chunk in before.take_sent()[:2] + after.take_sent():
+        receiver.receive(chunk)
     assert receiver.delivered == [b"b" * 40]
 
 
-def test_a_parcel_whose_pieces_stop_coming_is_asked_for_and_then_forgotten() -> None:
-    sender, receiver = End(), End()
+def test_stalled_transfer_is_retried_and_then_dropped() -> None:
+    sender, receiver = Endpoint(), Endpoint()
     sender.chunks.ship(THERE, bytes(1000))
-    first, *_ = sender.out()
-    receiver.takes(first)
+    first, *_ = sender.take_sent()
+    receiver.receive(first)
     for turn in range(1, 20):
-        receiver.wake(turn * PATIENCE)
-    wants = receiver.out()
-    assert wants == [Want(1, tuple(range(1, WINDOW + 1)))] * MAX_TRIES
+        receiver.wake(turn * TIMEOUT)
+    requests = receiver.take_sent()
+    assert requests == [Want(1, tuple(range(1, WINDOW + 1)))] * MAX_RETRIES
     assert receiver.timers.next is None
     assert not receiver.chunks._arriving
 
 
-def test_only_what_is_missing_is_asked_for() -> None:
-    sender, receiver = End(), End()
+def test_only_missing_chunks_are_requested() -> None:
+    sender, receiver = Endpoint(), Endpoint()
     sender.chunks.ship(THERE, bytes(100))
-    for piece in sender.out():
-        if isinstance(piece, Piece) and piece.place not in (3, 7):
-            receiver.takes(piece)
-    assert receiver.out() == [Want(1, (3, 7))], "at once"
-    receiver.wake(PATIENCE)
-    assert receiver.out() == [Want(1, (3, 7))], "and again"
+    for chunk in sender.take_sent():
+        if isinstance(chunk, Piece) and chunk.place not in (3, 7):
+            receiver.receive(chunk)
+    assert receiver.take_sent() == [Want(1, (3, 7))], "expected an immediate request"
+    receiver.wake(TIMEOUT)
+    assert receiver.take_sent() == [Want(1, (3, 7))], "expected a retry"
 
 
 @pytest.mark.parametrize(
-    "pieces",
+    "chunks",
     [
         [Piece(1, 0, 0, b"")],
         [Piece(1, 1, 1, b"x")],
-        [Piece(1, MAX_PIECES - 1, 3, b"x")],
+        [Piece(1, MAX_CHUNKS - 1, 3, b"x")],
         [Piece(1, 0, 2, b"x"), Piece(1, 1, 3, b"y"), Piece(1, 0, 2, b"z"), Piece(1, 2, 3, b"y")],
     ],
 )
-def test_nonsense_is_ignored(pieces: list[Piece]) -> None:
-    receiver = End()
-    for piece in pieces:
-        receiver.takes(piece)
+def test_inconsistent_chunks_are_ignored(chunks: list[Piece]) -> None:
+    receiver = Endpoint()
+    for chunk in chunks:
+        receiver.receive(chunk)
     assert receiver.delivered == []
-    receiver.takes(Piece(1, 1, 2, b"y"))
-    assert receiver.delivered == ([b"xy"] if len(pieces) > 1 else [])
+    receiver.receive(Piece(1, 1, 2, b"y"))
+    assert receiver.delivered == ([b"xy"] if len(chunks) > 1 else [])
 
 
-def test_wants_for_what_is_not_there_are_ignored_and_an_answer_is_bounded() -> None:
-    sender = End()
+def test_invalid_requests_are_ignored_and_a_response_is_limited_to_one_window() -> None:
+    sender = Endpoint()
     sender.chunks.ship(THERE, bytes(35))
-    sender.out()
-    for want in (Want(99, (0,)), Want(1, ()), Want(1, (4, 1023))):
-        sender.takes(want)
-    assert sender.out() == []
-    sender.takes(Want(1, (0,) * MAX_PIECES))
-    assert len(sender.out()) == WINDOW
+    sender.take_sent()
+    for request in (Want(99, (0,)), Want(1, ()), Want(1, (4, 1023))):
+        sender.receive(request)
+    assert sender.take_sent() == []
+    sender.receive(Want(1, (0,) * MAX_CHUNKS))
+    assert len(sender.take_sent()) == WINDOW
 
 
-def test_what_is_here_of_parcels_that_are_not_whole_is_bounded(
+def test_incomplete_transfers_use_bounded_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "MAX_ARRIVING_BYTES", 100)
-    receiver = End()
-    for place in range(3):
+    monkeypatch.setattr(module, "MAX_INCOMING_BYTES", 100)
+    receiver = Endpoint()
+    for index in range(3):
         for number in range(1, 5):
-            receiver.takes(Piece(number, place, MAX_PIECES, bytes(20)))
+            receiver.receive(Piece(number, index, MAX_CHUNKS, bytes(20)))
             arriving = receiver.chunks._arriving.values()
-            here = sum(len(part) for parcel in arriving for part in parcel.parts.values())
-            assert receiver.chunks._arriving_bytes == here <= 100
-    receiver.takes(Piece(9, 0, 2, bytes(100)))
-    receiver.takes(Piece(9, 1, 2, b"whole"))
-    assert receiver.delivered == []  # alone it is too large; the newest of several is not
-    receiver.takes(Piece(10, 0, 2, bytes(50)))
-    receiver.takes(Piece(10, 1, 2, bytes(30)))
+            buffered = sum(len(part) for transfer in arriving for part in transfer.parts.values())
+            assert receiver.chunks._incoming_bytes == buffered <= 100
+    receiver.receive(Piece(9, 0, 2, bytes(100)))
+    receiver.receive(Piece(9, 1, 2, b"whole"))
+    # A transfer that exceeds the limit on its own is dropped. Otherwise the newest survives.
+    assert receiver.delivered == []
+    receiver.receive(Piece(10, 0, 2, bytes(50)))
+    receiver.receive(Piece(10, 1, 2, bytes(30)))
     assert receiver.delivered == [bytes(80)]
 
 
-def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_transfers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_TRANSFERS", 3)
-    sender, receiver = End(), End()
+    sender, receiver = Endpoint(), Endpoint()
     for number in range(1, 9):
         sender.chunks.ship(THERE, bytes(20))
-        receiver.takes(Piece(number, 0, 2, b"x"))
-    sender.out()
-    sender.takes(Want(5, (0,)))
-    assert sender.out() == []
-    sender.takes(Want(6, (0,)))
-    assert len(sender.out()) == 1
+        receiver.receive(Piece(number, 0, 2, b"x"))
+    sender.take_sent()
+    sender.receive(Want(5, (0,)))
+    assert sender.take_sent() == []
+    sender.receive(Want(6, (0,)))
+    assert len(sender.take_sent()) == 1
     assert [number for _, number in receiver.chunks._arriving] == [6, 7, 8]
     for number in range(20, 40):
-        receiver.takes(Piece(number, 0, 1, b"x"))
+        receiver.receive(Piece(number, 0, 1, b"x"))
     assert len(receiver.chunks._done) == 3
     assert len(receiver.timers._live) <= 3
 
 
-def test_a_parcel_of_empty_maps_is_refused_before_it_is_large() -> None:
+def test_frame_of_empty_maps_is_rejected_before_it_expands() -> None:
     bomb = b"\x92\x0b\xdd\x00\x40\x00\x00" + b"\x80" * 0x400000
     tracemalloc.start()
     try:

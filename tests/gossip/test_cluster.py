@@ -1,4 +1,4 @@
-"""Several peers together: crashes, restarts, broken links, and what an idle cluster costs."""
+"""Clusters of peers: crashes, restarts, broken links, and the cost of an idle cluster."""
 
 from __future__ import annotations
 
@@ -8,138 +8,138 @@ from coterie.gossip import Timing
 from coterie.gossip.wire.messages import Ack, Position, Probe
 from tests.gossip.conversation import SECOND, WALL, Conversation, where
 
-# Failing and coming back.
+# Failure and recovery.
 
 
-def test_a_member_that_dies_is_suspected_and_then_failed_everywhere() -> None:
-    talk = Conversation()
-    talk.cluster(5)
-    died = talk.now / SECOND
-    talk.kill("n2")
-    talk.until(lambda: len(talk.told("MemberFailed", "n2")) == 4, 20)
-    suspected = [at for at, *_ in talk.told("MemberSuspected", "n2")]
-    failed = [at for at, *_ in talk.told("MemberFailed", "n2")]
+def test_crashed_member_is_suspected_and_then_failed_everywhere() -> None:
+    net = Conversation()
+    net.cluster(5)
+    died = net.now / SECOND
+    net.kill("n2")
+    net.until(lambda: len(net.told("MemberFailed", "n2")) == 4, 20)
+    suspected = [at for at, *_ in net.told("MemberSuspected", "n2")]
+    failed = [at for at, *_ in net.told("MemberFailed", "n2")]
     assert died < min(suspected) < died + 6
-    assert min(suspected) + talk.timing.suspicion_min / SECOND <= min(failed) + 1e-6
+    assert min(suspected) + net.timing.suspicion_min / SECOND <= min(failed) + 1e-6
     assert max(failed) < died + 12
-    talk.until(talk.settled, 10)
+    net.until(net.settled, 10)
 
 
-def test_a_link_that_is_down_one_way_is_got_round_by_others() -> None:
-    talk = Conversation()
-    talk.cluster(5)
-    began = talk.now / SECOND
-    talk.blocked = lambda a, b: (a, b) == (where("n0"), where("n1"))
-    talk.run(60)
-    assert talk.failed_since(began) == []
+def test_indirect_probes_bypass_a_one_way_link_failure() -> None:
+    net = Conversation()
+    net.cluster(5)
+    began = net.now / SECOND
+    net.blocked = lambda a, b: (a, b) == (where("n0"), where("n1"))
+    net.run(60)
+    assert net.failed_since(began) == []
 
 
 @pytest.mark.parametrize("with_disk", [True, False])
 @pytest.mark.parametrize("dead_for", [0.0, 2.0, 30.0])
 @pytest.mark.parametrize("clock", [WALL, WALL - 3600 * SECOND])
-def test_a_restart_is_recognised(with_disk: bool, dead_for: float, clock: int) -> None:
-    """At once, within the time of suspicion, or after it; also when the clock went back."""
-    talk = Conversation()
-    talk.peer("n0", recovered={})
-    talk.peer("n1", recovered={}, join=[where("n0")])
-    talk.peer("n2", recovered={}, join=[where("n0")])
-    talk.peers["n1"].set("s").add("before")
-    talk.until(lambda: talk.settled() and talk.agreed(), 10)
-    killed = talk.kill("n1")
-    talk.run(dead_for)
-    again = talk.now / SECOND
-    disk = talk.disks["n1"] if with_disk else {}
-    peer = talk.peer("n1", recovered=disk, join=[] if with_disk else [where("n0")], wall=clock)
-    talk.until(talk.settled, 15)
-    talk.run(20)
-    assert talk.failed_since(again) == []
-    assert talk.settled()
+def test_restarted_member_rejoins_without_being_failed(
+    with_disk: bool, dead_for: float, clock: int
+) -> None:
+    """Restart immediately, during the suspicion or after it, with and without a clock step back."""
+    net = Conversation()
+    net.peer("n0", recovered={})
+    net.peer("n1", recovered={}, join=[where("n0")])
+    net.peer("n2", recovered={}, join=[where("n0")])
+    net.peers["n1"].set("s").add("before")
+    net.until(lambda: net.settled() and net.agreed(), 10)
+    killed = net.kill("n1")
+    net.run(dead_for)
+    restarted_at = net.now / SECOND
+    disk = net.disks["n1"] if with_disk else {}
+    peer = net.peer("n1", recovered=disk, join=[] if with_disk else [where("n0")], wall=clock)
+    net.until(net.settled, 15)
+    net.run(20)
+    assert net.failed_since(restarted_at) == []
+    assert net.settled()
     assert (peer.id == killed.id) == with_disk
     assert peer.set("s").value == {"before"}
-    assert len([e for e in talk.told("MemberJoined", "n1") if e[0] >= again]) == 2
+    assert len([e for e in net.told("MemberJoined", "n1") if e[0] >= restarted_at]) == 2
 
 
-def test_a_restart_at_another_address_is_followed() -> None:
-    talk = Conversation()
-    talk.cluster(3)
-    talk.kill("n1")
-    moved = talk.peer("n1", address=where("xx"), join=[where("n0")])
-    talk.until(talk.settled, 10)
-    for peer in talk.peers.values():
+def test_restart_at_a_new_address_updates_every_member() -> None:
+    net = Conversation()
+    net.cluster(3)
+    net.kill("n1")
+    moved = net.peer("n1", address=where("xx"), join=[where("n0")])
+    net.until(net.settled, 10)
+    for peer in net.peers.values():
         assert {member.address for member in peer.members() if member.name == "n1"} == {
             moved.address
         }
 
 
-@pytest.mark.parametrize(("unreached", "most"), [(5, 0), (7, 10)])
-def test_where_few_reach_a_member_it_is_not_suspected_again_and_again(
-    unreached: int, most: int
+@pytest.mark.parametrize(("unreached", "max_suspicions"), [(5, 0), (7, 10)])
+def test_partially_reachable_member_is_not_suspected_repeatedly(
+    unreached: int, max_suspicions: int
 ) -> None:
-    """Ten members, of whom one is cut off from so many: each finds out who reaches it, and goes on
-    asking that one.
-    """
-    talk = Conversation(seed=3)
-    talk.cluster(10)
+    """One of ten members is cut off from `unreached` others, which learn to use a working relay."""
+    net = Conversation(seed=3)
+    net.cluster(10)
     far = {where(f"n{number}") for number in range(1, 1 + unreached)}
-    talk.blocked = lambda a, b: (a == where("n0") and b in far) or (b == where("n0") and a in far)
-    talk.run(120)
-    found = len(talk.events)
-    talk.run(240)
-    assert len(talk.told("MemberSuspected")) <= 10 * most
-    assert talk.events[found:] == []
+    net.blocked = lambda a, b: (a == where("n0") and b in far) or (b == where("n0") and a in far)
+    net.run(120)
+    found = len(net.events)
+    net.run(240)
+    assert len(net.told("MemberSuspected")) <= 10 * max_suspicions
+    assert net.events[found:] == []
 
 
-def test_a_peer_that_slept_accuses_nobody_and_refutes_what_was_said_meanwhile() -> None:
-    talk = Conversation()
-    peers = talk.cluster(4)
-    asleep = talk.kill("n3")
-    talk.run(20)
-    assert talk.views()["n0"]["n3"] == "failed"
-    talk.peers["n3"] = talk._ends[asleep.address] = asleep
-    woken = talk.now / SECOND
-    asleep.wake(talk.now)
-    talk._perform(asleep)
-    talk.until(talk.settled, 20)
-    assert talk.failed_since(woken) == []
+def test_resumed_peer_refutes_its_failure_and_fails_no_other_member() -> None:
+    net = Conversation()
+    peers = net.cluster(4)
+    asleep = net.kill("n3")
+    net.run(20)
+    assert net.views()["n0"]["n3"] == "failed"
+    net.peers["n3"] = net._ends[asleep.address] = asleep
+    woken = net.now / SECOND
+    asleep.wake(net.now)
+    net._perform(asleep)
+    net.until(net.settled, 20)
+    assert net.failed_since(woken) == []
     assert len(peers) == 4
 
 
-# While nothing happens.
+# Idle clusters.
 
 
-def test_an_idle_peer_probes_and_answers_and_is_left_alone_otherwise() -> None:
-    talk = Conversation()
-    peers = talk.cluster(5)
-    talk.run(10)
-    talk.listening = True
-    talk.woken.clear()
+def test_idle_peer_sends_only_probes_and_acks_and_rarely_wakes() -> None:
+    net = Conversation()
+    peers = net.cluster(5)
+    net.run(10)
+    net.listening = True
+    net.woken.clear()
     before = peers[2].statistics()
-    talk.run(60)
+    net.run(60)
     after = peers[2].statistics()
-    assert {type(message) for _, message in talk.overheard()} == {Probe, Ack, Position}
+    assert {type(message) for _, message in net.overheard()} == {Probe, Ack, Position}
     assert after.datagrams_sent - before.datagrams_sent == pytest.approx(120, abs=8)
-    # The coordinates of members that settled cost some hundredths of it.
+    # Converged coordinates account for a few percent of this traffic.
     assert (after.bytes_sent - before.bytes_sent) / 60 < 190
-    assert talk.woken["n2"] / 60 < 1.5
+    assert net.woken["n2"] / 60 < 1.5
     assert all(peer.converged() for peer in peers)
 
 
-def test_converged_means_that_all_others_were_heard_to_agree() -> None:
-    talk = Conversation()
-    peers = talk.cluster(3)
-    talk.cut(["n0"], ["n1", "n2"])
+def test_converged_requires_matching_hashes_from_all_members() -> None:
+    net = Conversation()
+    peers = net.cluster(3)
+    net.cut(["n0"], ["n1", "n2"])
     peers[0].set("s").add("x")
-    talk.run(0.05)
+    net.run(0.05)
     assert not peers[0].converged()
     assert peers[1].converged()
-    talk.heal()
-    talk.until(lambda: talk.agreed() and all(peer.converged() for peer in peers), 10)
+    net.heal()
+    net.until(lambda: net.agreed() and all(peer.converged() for peer in peers), 10)
 
 
-def test_a_long_quiet_life_grows_nothing() -> None:
-    talk = Conversation()
-    peers = talk.cluster(3)
-    talk.run(60)
+def test_idle_cluster_does_not_leak_memory() -> None:
+    net = Conversation()
+    peers = net.cluster(3)
+    net.run(60)
 
     def sizes() -> list[int]:
         peer = peers[0]
@@ -147,30 +147,30 @@ def test_a_long_quiet_life_grows_nothing() -> None:
         timers = (peer._timers._heap, peer._timers._live, peer._replication._behind)
         return [len(part) for part in (*held, *timers, peer._membership.rumors)]
 
-    young = sizes()
-    talk.run(1800)
-    assert all(b <= a + 64 for a, b in zip(young, sizes(), strict=True))
-    assert talk.told("MemberSuspected") == []
+    initial = sizes()
+    net.run(1800)
+    assert all(b <= a + 64 for a, b in zip(initial, sizes(), strict=True))
+    assert net.told("MemberSuspected") == []
 
 
 def test_timings_may_differ_between_members() -> None:
-    talk = Conversation()
+    net = Conversation()
     for name, timing in zip("abc", (Timing.lan(), Timing.wan(), Timing.local()), strict=True):
-        talk.timing = timing
-        talk.peer(name, join=[where("a")])
-    talk.until(talk.settled, 30)
-    talk.run(60)
-    assert talk.told("MemberFailed") == []
+        net.timing = timing
+        net.peer(name, join=[where("a")])
+    net.until(net.settled, 30)
+    net.run(60)
+    assert net.told("MemberFailed") == []
 
 
-def test_the_same_seed_is_the_same_conversation() -> None:
-    def story(seed: int) -> tuple[list[bytes], int]:
-        talk = Conversation(seed=seed)
-        talk.listening = True
-        talk.loss = 0.1
-        talk.cluster(4)[1].counter("c").increment()
-        talk.run(5)
-        return talk.wire, talk.sent
+def test_same_seed_produces_the_same_traffic() -> None:
+    def run_cluster(seed: int) -> tuple[list[bytes], int]:
+        net = Conversation(seed=seed)
+        net.listening = True
+        net.loss = 0.1
+        net.cluster(4)[1].counter("c").increment()
+        net.run(5)
+        return net.wire, net.sent
 
-    assert story(3) == story(3)
-    assert story(3) != story(4)
+    assert run_cluster(3) == run_cluster(3)
+    assert run_cluster(3) != run_cluster(4)

@@ -1,4 +1,4 @@
-"""Coordinates: they settle where they explain what was measured, and nothing throws them out."""
+"""Vivaldi coordinates converge on the measured RTTs and stay within bounds for any input."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 
 from coterie.gossip.coordinates import (
     DIMENSIONS,
-    ERROR_MAX,
-    FAR,
-    HEIGHT_MIN,
     LATENCY_SAMPLES,
+    MAX_DISTANCE_SECONDS,
+    MAX_ERROR,
     MAX_FILTERED,
+    MAX_RTT_SECONDS,
+    MIN_HEIGHT_SECONDS,
     PACKED_BYTES,
-    RTT_MAX,
     Coordinate,
     Vivaldi,
     distance,
@@ -27,8 +27,8 @@ from coterie.gossip.coordinates import (
 Truth = Callable[[int, int], float]
 
 
-# The clusters of Serf's `coordinate/performance_test.go`, with the errors that are in spec there;
-# for one seed, as there. Of six seeds that were tried, some end where less is explained.
+# These topologies and error bounds come from Serf's `coordinate/performance_test.go`, which also
+# uses a single seed. Some of the six seeds tried converge to a worse local minimum.
 
 
 def line(a: int, b: int) -> float:
@@ -44,15 +44,15 @@ def split(a: int, b: int) -> float:
 
 
 def circle(a: int, b: int) -> float:
-    """The first is as far from all others as if it were high above their middle."""
+    """Return RTTs on a circle, with member 0 equidistant from all, as if high above the center."""
     if 0 in (a, b):
         return 0.200
     there, here = (2 * pi * i / 25 for i in (a, b))
     return 0.100 * hypot(cos(there) - cos(here), sin(there) - sin(here))
 
 
-def settled(truth: Truth, count: int, cycles: int = 1000, seed: int = 1) -> list[Vivaldi]:
-    """Members that each measured a round trip to somebody, again and again."""
+def converge(truth: Truth, count: int, cycles: int = 1000, seed: int = 1) -> list[Vivaldi]:
+    """Return `count` members after `cycles` rounds of measurements to random members."""
     random = Random(seed)
     members = [Vivaldi(random) for _ in range(count)]
     for _ in range(cycles):
@@ -64,17 +64,17 @@ def settled(truth: Truth, count: int, cycles: int = 1000, seed: int = 1) -> list
 
 
 def errors(members: list[Vivaldi], truth: Truth) -> tuple[float, float]:
-    """By how much the estimates are wrong: in the mean, and at most."""
+    """Return the mean and the maximum relative error of the estimates."""
     pairs = [(a, b) for b in range(len(members)) for a in range(b)]
-    wrong = [
+    relative_errors = [
         abs(distance(members[a].coordinate, members[b].coordinate) / truth(a, b) - 1)
         for a, b in pairs
     ]
-    return sum(wrong) / len(wrong), max(wrong)
+    return sum(relative_errors) / len(relative_errors), max(relative_errors)
 
 
 @pytest.mark.parametrize(
-    ("truth", "count", "mean", "most"),
+    ("truth", "count", "mean", "maximum"),
     [
         (line, 10, 0.0031, 0.0130),
         (grid, 25, 0.0016, 0.0230),
@@ -82,25 +82,25 @@ def errors(members: list[Vivaldi], truth: Truth) -> tuple[float, float]:
         (circle, 25, 0.0028, 0.0640),
     ],
 )
-def test_the_places_explain_the_round_trips(
-    truth: Truth, count: int, mean: float, most: float
+def test_estimates_converge_on_the_true_rtts(
+    truth: Truth, count: int, mean: float, maximum: float
 ) -> None:
-    found = errors(settled(truth, count, seed=2), truth)
+    found = errors(converge(truth, count, seed=2), truth)
     assert found[0] <= mean, found
-    assert found[1] <= most, found
+    assert found[1] <= maximum, found
 
 
-def test_who_is_far_from_everybody_is_high() -> None:
-    first, *others = settled(circle, 25)
+def test_member_far_from_all_others_gets_a_large_height() -> None:
+    first, *others = converge(circle, 25)
     assert first.coordinate.height > 10 * max(member.coordinate.height for member in others)
 
 
-def test_members_that_settled_are_sure_of_it() -> None:
-    assert all(member.coordinate.error < 0.05 for member in settled(split, 25))
+def test_converged_members_have_a_small_error() -> None:
+    assert all(member.coordinate.error < 0.05 for member in converge(split, 25))
 
 
-def test_one_late_answer_moves_nobody_far() -> None:
-    members = settled(split, 10)
+def test_single_outlier_barely_moves_the_coordinate() -> None:
+    members = converge(split, 10)
     one, other = members[0], members[1]
     for _ in range(LATENCY_SAMPLES):
         one.update(other.coordinate, split(0, 1), "1")
@@ -109,8 +109,8 @@ def test_one_late_answer_moves_nobody_far() -> None:
     assert dist(before.place, one.coordinate.place) < 0.0001
 
 
-def test_gravity_draws_the_whole_cluster_back() -> None:
-    """Nothing measured tells where the middle is: it must not wander off for ever."""
+def test_gravity_pulls_the_cluster_toward_the_origin() -> None:
+    """RTTs do not determine the origin, so without gravity the cluster could drift forever."""
     far = (5.0,) + (0.0,) * (DIMENSIONS - 1)
     members = [Vivaldi(Random(n), Coordinate(far, error=0.1)) for n in range(2)]
     for _ in range(4000):
@@ -119,10 +119,12 @@ def test_gravity_draws_the_whole_cluster_back() -> None:
     assert members[0].coordinate.place[0] < 4.9
 
 
-# Whatever comes in.
+# Arbitrary input.
 
-numbers = st.floats() | st.sampled_from([0.0, -0.0, inf, -inf, nan, 1e-300, 1e300, FAR, -FAR])
-wild = st.builds(
+numbers = st.floats() | st.sampled_from(
+    [0.0, -0.0, inf, -inf, nan, 1e-300, 1e300, MAX_DISTANCE_SECONDS, -MAX_DISTANCE_SECONDS]
+)
+arbitrary = st.builds(
     Coordinate,
     st.lists(numbers, min_size=0, max_size=DIMENSIONS + 1).map(tuple)
     | st.lists(numbers, min_size=DIMENSIONS, max_size=DIMENSIONS).map(tuple),
@@ -130,37 +132,62 @@ wild = st.builds(
     numbers,
     numbers,
 )
-seconds = st.floats(-FAR / 3, FAR / 3)
+seconds = st.floats(-MAX_DISTANCE_SECONDS / 3, MAX_DISTANCE_SECONDS / 3)
 sound = st.builds(
     Coordinate,
     st.lists(seconds, min_size=DIMENSIONS, max_size=DIMENSIONS).map(tuple),
-    st.floats(HEIGHT_MIN, FAR),
+    st.floats(MIN_HEIGHT_SECONDS, MAX_DISTANCE_SECONDS),
     seconds,
-    st.floats(1e-9, ERROR_MAX),
+    st.floats(1e-9, MAX_ERROR),
 )
 
 
-@given(st.lists(st.tuples(sound | wild, numbers | st.floats(0, RTT_MAX)), max_size=30))
+@given(st.lists(st.tuples(sound | arbitrary, numbers | st.floats(0, MAX_RTT_SECONDS)), max_size=30))
 @example([(Coordinate(), 0.0)] * 50)
-@example([(Coordinate((FAR, *[0.0] * 7), FAR, FAR, 1e-9), 0.0)] * 3)
-@example([(Coordinate((0.0, FAR, *[0.0] * 6), FAR, -FAR, 1e-9), RTT_MAX)] * 30)
-def test_nothing_leads_out_of_the_bounds(measured: list[tuple[Coordinate, float]]) -> None:
+@example(
+    [
+        (
+            Coordinate(
+                (MAX_DISTANCE_SECONDS, *[0.0] * 7), MAX_DISTANCE_SECONDS, MAX_DISTANCE_SECONDS, 1e-9
+            ),
+            0.0,
+        )
+    ]
+    * 3
+)
+@example(
+    [
+        (
+            Coordinate(
+                (0.0, MAX_DISTANCE_SECONDS, *[0.0] * 6),
+                MAX_DISTANCE_SECONDS,
+                -MAX_DISTANCE_SECONDS,
+                1e-9,
+            ),
+            MAX_RTT_SECONDS,
+        )
+    ]
+    * 30
+)
+def test_coordinate_stays_within_bounds_for_any_input(
+    measured: list[tuple[Coordinate, float]],
+) -> None:
     member = Vivaldi(Random(1))
     for other, rtt in measured:
         before, ignored = member.coordinate, member.ignored
         member.update(other, rtt, "x")
         assert member.coordinate.sound
         assert distance(member.coordinate, Coordinate()) > 0
-        if not (other.sound and 0 <= rtt <= RTT_MAX):
+        if not (other.sound and 0 <= rtt <= MAX_RTT_SECONDS):
             assert (member.coordinate, member.ignored) == (before, ignored + 1)
 
 
 @given(sound, sound)
-def test_a_distance_is_positive_and_the_same_both_ways(a: Coordinate, b: Coordinate) -> None:
+def test_distance_is_positive_and_symmetric(a: Coordinate, b: Coordinate) -> None:
     assert 0 < distance(a, b) == distance(b, a)
 
 
-def test_the_filters_are_bounded_and_forgotten() -> None:
+def test_rtt_filters_are_bounded_and_can_be_removed() -> None:
     member = Vivaldi(Random(1))
     for number in range(MAX_FILTERED + 10):
         member.update(Coordinate(), 0.001, f"{number}")
@@ -170,33 +197,33 @@ def test_the_filters_are_bounded_and_forgotten() -> None:
     assert len(member._latest) == MAX_FILTERED - 1
 
 
-def test_two_in_one_place_part_even_without_luck() -> None:
-    class Still(Random):
+def test_coincident_members_separate_even_if_the_random_direction_is_zero() -> None:
+    class ConstantRandom(Random):
         def random(self) -> float:
             return 0.5
 
-    member = Vivaldi(Still())
+    member = Vivaldi(ConstantRandom())
     member.update(Coordinate(), 0.010, "x")
     assert member.coordinate.place[0] > 0.001
 
 
-# On the wire.
+# Encoding.
 
 
 @given(sound)
-def test_a_coordinate_survives_the_wire_within_its_precision(one: Coordinate) -> None:
+def test_coordinate_round_trips_within_its_precision(one: Coordinate) -> None:
     data = one.packed()
     assert len(data) == PACKED_BYTES
-    back = Coordinate.unpacked(data)
+    decoded = Coordinate.unpacked(data)
     unit = 1e-6 * 2 ** data[0]
-    assert back.place == pytest.approx(one.place, abs=unit)
-    assert back.height == pytest.approx(one.height, abs=unit)
-    assert back.adjustment == pytest.approx(one.adjustment, abs=unit)
-    assert back.error == pytest.approx(one.error, abs=0.006)
+    assert decoded.place == pytest.approx(one.place, abs=unit)
+    assert decoded.height == pytest.approx(one.height, abs=unit)
+    assert decoded.adjustment == pytest.approx(one.adjustment, abs=unit)
+    assert decoded.error == pytest.approx(one.error, abs=0.006)
 
 
 @given(st.binary(min_size=PACKED_BYTES, max_size=PACKED_BYTES) | st.binary(max_size=40))
-def test_any_bytes_are_a_sound_coordinate_or_none(data: bytes) -> None:
+def test_arbitrary_bytes_decode_to_a_valid_coordinate_or_are_rejected(data: bytes) -> None:
     try:
         one = Coordinate.unpacked(data)
     except ValueError:
@@ -205,12 +232,12 @@ def test_any_bytes_are_a_sound_coordinate_or_none(data: bytes) -> None:
     assert Coordinate.unpacked(one.packed()) == one
 
 
-def test_an_exponent_that_nobody_writes_is_refused() -> None:
+def test_out_of_range_exponent_is_rejected() -> None:
     data = Coordinate().packed()
-    with pytest.raises(ValueError):  # noqa: PT011  # it has no message
+    with pytest.raises(ValueError):  # noqa: PT011  # The error has no message.
         Coordinate.unpacked(b"\x0a" + data[1:])
 
 
-def test_a_lan_keeps_its_microseconds() -> None:
+def test_lan_coordinates_keep_microsecond_precision() -> None:
     near = Coordinate((0.000123,) * DIMENSIONS, 0.000045)
     assert Coordinate.unpacked(near.packed()).place == pytest.approx(near.place, abs=1e-6)

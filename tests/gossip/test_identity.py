@@ -1,4 +1,4 @@
-"""Signatures: every way to speak in the name of another member, tried once."""
+"""Signatures prevent every way of making a claim in another member's name."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ CHANGES: dict[str, Any] = {
 }
 
 
-def test_what_a_member_says_of_itself_is_genuine_in_every_state_that_follows_from_it() -> None:
+def test_signed_record_is_genuine_in_every_state() -> None:
     assert is_genuine(BOB)
     for state in (SUSPECT, FAILED):
         assert is_genuine(accused(BOB, "sue", state))
@@ -40,65 +40,66 @@ def test_what_a_member_says_of_itself_is_genuine_in_every_state_that_follows_fro
 
 
 @pytest.mark.parametrize("field", CHANGES)
-def test_a_record_with_one_field_changed_is_forged(field: str) -> None:
+def test_record_with_a_modified_field_is_rejected(field: str) -> None:
     assert not is_genuine(BOB._replace(**{field: CHANGES[field]}))
 
 
-def test_every_field_of_a_record_is_signed_or_is_the_accusers() -> None:
+def test_every_claim_field_belongs_to_the_record_or_the_accusation() -> None:
     assert {*CHANGES} | {"state", "accuser", "refused", "proof"} == {*Claim._fields}
 
 
-def test_the_port_is_signed_too() -> None:
+def test_signature_covers_the_port() -> None:
     assert not is_genuine(BOB._replace(address=BOB.address._replace(port=7848)))
 
 
-def test_nobody_can_make_another_leave_or_bring_it_back_from_a_leave() -> None:
+def test_voluntary_leave_cannot_be_forged_or_undone() -> None:
     assert not is_genuine(BOB._replace(state=LEFT))
     assert not is_genuine(claim("bob", state=LEFT)._replace(state=ALIVE))
 
 
-def test_a_signature_of_another_record_does_not_fit() -> None:
+def test_signature_of_another_record_is_rejected() -> None:
     newer = resigned(BOB, incarnation=9)
     assert is_genuine(newer)
     assert not is_genuine(BOB._replace(signature=newer.signature))
     assert not is_genuine(newer._replace(signature=BOB.signature))
 
 
-def test_who_signs_with_another_key_is_another_member() -> None:
-    thief = resigned(BOB, "sue")
-    assert is_genuine(thief)  # a record of its own, which tables hold apart by the key
-    assert member_id(thief.key) != member_id(BOB.key)
-    assert not is_genuine(thief._replace(key=BOB.key))
+def test_record_signed_with_another_key_has_another_member_id() -> None:
+    impostor = resigned(BOB, "sue")
+    # The record is valid, but the member table tells it apart by its key.
+    assert is_genuine(impostor)
+    assert member_id(impostor.key) != member_id(BOB.key)
+    assert not is_genuine(impostor._replace(key=BOB.key))
 
 
 @pytest.mark.parametrize("size", [0, 1, 63, 65, 128])
-def test_a_signature_of_another_size_is_no_signature(size: int) -> None:
+def test_signature_of_the_wrong_length_is_rejected(size: int) -> None:
     assert not is_genuine(BOB._replace(signature=(BOB.signature * 2)[:size]))
     assert not is_proven(accused(BOB)._replace(proof=(accused(BOB).proof * 2)[:size]), SUE)
 
 
 @pytest.mark.parametrize("key", [b"", bytes(31), bytes(32), b"\xff" * 32])
-def test_what_is_no_key_verifies_nothing(key: bytes) -> None:
+def test_invalid_key_verifies_nothing(key: bytes) -> None:
     assert not is_genuine(BOB._replace(key=key))
     assert not is_proven(accused(BOB), key)
 
 
 @given(st.integers(0, 511))
-def test_a_signature_with_one_bit_turned_is_forged(bit: int) -> None:
-    turned = bytearray(BOB.signature)
-    turned[bit // 8] ^= 1 << bit % 8
-    assert not is_genuine(BOB._replace(signature=bytes(turned)))
+def test_signature_with_a_flipped_bit_is_rejected(bit: int) -> None:
+    flipped = bytearray(BOB.signature)
+    flipped[bit // 8] ^= 1 << bit % 8
+    assert not is_genuine(BOB._replace(signature=bytes(flipped)))
 
 
 # Accusations.
 
 
-def test_an_accusation_is_its_accusers() -> None:
+def test_accusation_verifies_only_with_the_accusers_key() -> None:
     assert is_proven(accused(BOB, "sue"), SUE)
     assert not is_proven(accused(BOB, "sue"), identity("ann").key)
 
 
-def test_an_accusation_cannot_be_put_into_another_mouth() -> None:
+def test_accusation_cannot_be_attributed_to_another_member() -> None:
     assert not is_proven(accused(BOB, "sue")._replace(accuser="ann"), identity("ann").key)
     assert not is_proven(accused(BOB, "sue")._replace(accuser="ann"), SUE)
 
@@ -117,45 +118,45 @@ def test_an_accusation_cannot_be_put_into_another_mouth() -> None:
     ids=str,
 )
 @pytest.mark.parametrize("state", [SUSPECT, FAILED])
-def test_an_accusation_cannot_be_moved_to_another_member_boot_or_incarnation(
+def test_accusation_is_bound_to_its_subject_epoch_and_incarnation(
     change: dict[str, Any], state: State
 ) -> None:
-    """Nor can it be made one that the host confirmed."""
+    """Check also that the ICMP flag `refused` cannot be added."""
     assert not is_proven(accused(BOB, "sue", state)._replace(**change), SUE)
 
 
-def test_a_suspicion_cannot_be_turned_into_a_verdict() -> None:
+def test_suspect_signature_does_not_prove_failed() -> None:
     assert not is_proven(accused(BOB, "sue", SUSPECT)._replace(state=FAILED), SUE)
 
 
-def test_a_verdict_is_a_suspicion_too() -> None:
-    """So that who was not believed alone counts as an accuser."""
+def test_failed_signature_also_proves_suspect() -> None:
+    """Count the signer as an accuser even if its failure claim is not accepted on its own."""
     assert is_proven(accused(BOB, "sue", FAILED)._replace(state=SUSPECT), SUE)
 
 
-def test_neither_a_suspicion_nor_a_verdict_makes_anybody_leave() -> None:
+def test_suspect_or_failed_signature_does_not_prove_a_forced_leave() -> None:
     for state in (SUSPECT, FAILED):
         assert not is_proven(accused(BOB, "sue", state)._replace(state=LEFT), SUE)
 
 
-def test_an_order_to_leave_is_neither_a_suspicion_nor_a_verdict() -> None:
+def test_forced_leave_signature_does_not_prove_suspect_or_failed() -> None:
     for state in (SUSPECT, FAILED):
         assert not is_proven(accused(BOB, "sue", LEFT)._replace(state=state), SUE)
 
 
-def test_a_record_is_no_accusation_and_an_accusation_no_record() -> None:
-    """What is signed begins with what it is."""
-    said = accused(BOB, "bob")
-    assert not is_genuine(BOB._replace(signature=said.proof))
-    assert not is_proven(said._replace(proof=BOB.signature), BOB.key)
+def test_record_and_accusation_signatures_are_not_interchangeable() -> None:
+    """Rely on the type label at the start of the signed bytes to separate the two domains."""
+    accusation = accused(BOB, "bob")
+    assert not is_genuine(BOB._replace(signature=accusation.proof))
+    assert not is_proven(accusation._replace(proof=BOB.signature), BOB.key)
 
 
-def test_an_accusation_stays_good_when_the_accused_has_moved() -> None:
-    """It is about the boot and incarnation, not about what else the record says."""
+def test_accusation_remains_valid_after_an_address_change() -> None:
+    """Check that an accusation covers the epoch and incarnation, not the rest of the record."""
     assert is_proven(accused(BOB)._replace(address=Address("10.0.0.1", 1), tags=()), SUE)
 
 
-def test_keys_are_made_from_seeds_and_ids_from_keys() -> None:
+def test_keys_derive_from_seeds_and_ids_from_keys() -> None:
     seed = bytes(range(32))
     assert Identity(seed).key == Identity(seed).key != Identity(bytes(32)).key
     assert len(member_id(Identity(seed).key)) == 16

@@ -1,4 +1,4 @@
-"""The score of this member: signs of its own slowness, and what they do."""
+"""The local health score and the detection of late timers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from coterie.gossip.local_health import Health
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 
-def test_it_stays_between_well_and_the_limit() -> None:
+def test_score_stays_between_zero_and_the_limit() -> None:
     """Lifeguard, IV.A: the local health multiplier is in [0, S]; here the factor is in [1, S]."""
     health = Health(Timing(health_max=4))
     health.better()
@@ -24,20 +24,20 @@ def test_it_stays_between_well_and_the_limit() -> None:
         assert health.score == left
 
 
-def test_with_a_limit_of_one_it_is_off() -> None:
+def test_limit_of_one_disables_local_health() -> None:
     health = Health(Timing(health_max=1))
     health.worse(5)
     assert health.factor == 1
 
 
-def test_nothing_gone_wrong_changes_nothing() -> None:
+def test_zero_penalty_leaves_the_score_unchanged() -> None:
     health = Health(Timing.lan())
     health.worse(0)
     assert health.score == 0
 
 
 @pytest.mark.parametrize("waited", [0, SECOND // 10, SECOND, 100 * SECOND])
-def test_a_wake_up_is_late_by_the_wait_and_at_least_by_a_pause_of_a_busy_process(
+def test_lateness_threshold_scales_with_the_wait_and_has_a_minimum(
     waited: int,
 ) -> None:
     allowed = max(Timing.lan().late, waited // 4)
@@ -50,21 +50,23 @@ def test_a_wake_up_is_late_by_the_wait_and_at_least_by_a_pause_of_a_busy_process
     assert health.score == 1
 
 
-def test_who_is_woken_late_is_behind_until_somebody_answers() -> None:
+def test_late_wake_up_marks_the_member_as_lagging_until_the_next_ack() -> None:
     late = Timing.lan().late
     health = Health(Timing.lan())
     health.woken(SECOND, SECOND + late)
     assert health.behind == 0
-    health.woken(100 * SECOND, 100 * SECOND + late + 1)  # however long the wait was
+    # This counts as late regardless of the timer's duration.
+    health.woken(100 * SECOND, 100 * SECOND + late + 1)
     health.woken(200 * SECOND, 200 * SECOND)
-    health.woken(300 * SECOND, 299 * SECOND)  # for another reason than a timer
+    # An early wake-up is not caused by a timer, and is not recorded.
+    health.woken(300 * SECOND, 299 * SECOND)
     assert health.behind == 100 * SECOND + late + 1
     assert (sum(health.lateness.counts), health.lateness.total) == (3, 2 * late + 1)
     health.better()
     assert health.behind == 0
 
 
-def test_late_wake_ups_mean_nothing_where_that_is_turned_off() -> None:
+def test_late_wake_ups_are_ignored_when_the_check_is_disabled() -> None:
     health = Health(Timing.lifeguard())
     assert not health.late(SECOND, 900 * SECOND, MILLISECOND)
     health.woken(SECOND, 900 * SECOND)

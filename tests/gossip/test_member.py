@@ -1,4 +1,4 @@
-"""Names, addresses, and which of two claims is the newer one."""
+"""Member names, addresses, tag limits and the order of claims."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import pytest
 
 from coterie.gossip import Address
 from coterie.gossip.member import (
+    MAX_INLINE_TAGS,
+    MAX_INLINE_TAGS_BYTES,
     MAX_TAGS,
     MAX_TAGS_BYTES,
-    RIDING_TAGS,
-    RIDING_TAGS_BYTES,
     State,
     is_name,
     tags_fit,
@@ -21,11 +21,11 @@ from tests.gossip.conversation import claim
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1:7847", "[::1]:7847", "0.0.0.0:0", "10.0.0.1:65535"])
-def test_an_address_reads_back_what_it_prints(text: str) -> None:
+def test_address_round_trips_through_its_string_form(text: str) -> None:
     assert str(Address.parse(text)) == text
 
 
-def test_an_address_is_kept_in_one_form() -> None:
+def test_address_is_canonicalized() -> None:
     assert Address.parse("[0:0::1]:1") == Address("::1", 1)
 
 
@@ -36,13 +36,12 @@ def test_an_address_is_kept_in_one_form() -> None:
         *("1.2.3.4:65536", "1.2.3.4:-1", "1.2.3.4:1.5", "[::1:7847", "::1]:7847"),
     ],
 )
-def test_what_is_not_an_address_is_refused(text: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"address|IPv"):
         Address.parse(text)
 
 
 def test_claims_are_ordered_by_epoch_then_incarnation_then_state() -> None:
-    """The table of the module's docstring, in full."""
     claims = [
         claim("x", epoch=epoch, incarnation=incarnation, state=state)
         for epoch, incarnation, state in product((1, 2), (0, 1), State)
@@ -50,23 +49,23 @@ def test_claims_are_ordered_by_epoch_then_incarnation_then_state() -> None:
     assert [c.order for c in claims] == sorted({c.order for c in claims})
 
 
-def test_a_suspect_is_taken_to_be_there_and_the_dead_are_not() -> None:
+def test_only_alive_and_suspect_count_as_running() -> None:
     assert [state.running for state in State] == [True, True, False, False]
 
 
 @pytest.mark.parametrize("name", ["a", "web-1", "ünï", "two words", "x" * 64, "é" * 32])
-def test_a_name_is_anything_printable(name: str) -> None:
+def test_printable_name_is_valid(name: str) -> None:
     assert is_name(name)
 
 
 @pytest.mark.parametrize(
     "name", ["", " a", "a ", "a\nb", "a\0", "\ud800", "x" * 65, "é" * 33, b"a", None, 7]
 )
-def test_what_cannot_be_a_name(name: object) -> None:
+def test_invalid_name_is_rejected(name: object) -> None:
     assert not is_name(name)
 
 
-def test_tags_are_bounded_in_bytes_and_in_number() -> None:
+def test_tags_are_limited_in_size_and_number() -> None:
     assert tags_fit((("k", "v" * (MAX_TAGS_BYTES - 1)),))
     assert not tags_fit((("k", "v" * MAX_TAGS_BYTES),))
     assert not tags_fit((("k", "é" * (MAX_TAGS_BYTES // 2)),))
@@ -75,10 +74,10 @@ def test_tags_are_bounded_in_bytes_and_in_number() -> None:
     assert not tags_fit(many)
 
 
-def test_few_and_short_tags_ride_in_a_claim() -> None:
-    assert tags_ride((("k", "v" * (RIDING_TAGS_BYTES - 1)),))
-    assert not tags_ride((("k", "v" * RIDING_TAGS_BYTES),))
-    assert not tags_ride((("k", "é" * (RIDING_TAGS_BYTES // 2)),))
-    many = tuple((f"{i:02}", "") for i in range(RIDING_TAGS + 1))
+def test_inline_tags_are_limited_in_size_and_number() -> None:
+    assert tags_ride((("k", "v" * (MAX_INLINE_TAGS_BYTES - 1)),))
+    assert not tags_ride((("k", "v" * MAX_INLINE_TAGS_BYTES),))
+    assert not tags_ride((("k", "é" * (MAX_INLINE_TAGS_BYTES // 2)),))
+    many = tuple((f"{i:02}", "") for i in range(MAX_INLINE_TAGS + 1))
     assert tags_ride(many[:-1])
     assert not tags_ride(many)

@@ -1,4 +1,4 @@
-"""One peer and what it does with what it is told: routing, answers, any bytes, and bounds."""
+"""A single peer: message routing, responses, invalid input and resource limits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie.crdt.codec import encode
 from coterie.crdt.fragment import Fragment
 from coterie.crdt.store_format import STORE
 from coterie.gossip import Address, Peer, dispatch
-from coterie.gossip.member import OLDEST, PROTOCOL, Claim, State
+from coterie.gossip.member import OLDEST_PROTOCOL, PROTOCOL, Claim, State
 from coterie.gossip.wire.envelope import MAX_DATAGRAM, MAX_PLAIN, OVERHEAD, encode_notice
 from coterie.gossip.wire.fields import U64
 from coterie.gossip.wire.messages import (
@@ -50,188 +50,189 @@ from tests.gossip.wire.test_messages import messages
 H, OTHER = bytes(8), b"otherwise"[:8]
 
 
-def pair(**options: Any) -> tuple[Conversation, Peer, Puppet]:
-    """A peer with a polite puppet for a friend, and nothing left to say."""
-    talk = Conversation()
-    peer = talk.peer("n0", **options)
-    friend = talk.friend(peer)
-    talk.run(2.5)
+def peer_with_puppet(**options: Any) -> tuple[Conversation, Peer, Puppet]:
+    """Return a network with an idle peer and a puppet that has joined it."""
+    net = Conversation()
+    peer = net.peer("n0", **options)
+    friend = net.friend(peer)
+    net.run(2.5)
     friend.heard(Probe)
-    return talk, peer, friend
+    return net, peer, friend
 
 
-# Answers.
+# Responses.
 
 
-def test_a_join_is_answered_with_the_table() -> None:
-    talk = Conversation()
-    peer = talk.peer("n0")
-    stranger = talk.puppet("p")
-    stranger.says(peer, Join(stranger.claim, 1))
-    talk.run(0.001)
-    stranger.expects(Table(ANY, 1))
+def test_join_is_answered_with_the_member_table() -> None:
+    net = Conversation()
+    peer = net.peer("n0")
+    unknown = net.puppet("p")
+    unknown.says(peer, Join(unknown.claim, 1))
+    net.run(0.001)
+    unknown.expects(Table(ANY, 1))
     assert [member.name for member in peer.members()] == ["n0", "p"]
-    stranger.says(peer, Join(stranger.claim, 1))
-    talk.run(0.001)
-    stranger.expects(Table((ANY, stranger.claim), 1))
+    unknown.says(peer, Join(unknown.claim, 1))
+    net.run(0.001)
+    unknown.expects(Table((ANY, unknown.claim), 1))
 
 
-def test_a_probe_is_answered_with_what_we_have_seen() -> None:
-    talk, peer, friend = pair()
+def test_ack_carries_the_local_hashes() -> None:
+    net, peer, friend = peer_with_puppet()
     friend.says(peer, Probe(77, "n0", *hashes(peer), 0))
-    talk.run(0.001)
+    net.run(0.001)
     friend.expects(Ack(77, *hashes(peer)))
 
 
-def test_a_probe_for_somebody_else_is_counted_and_not_answered() -> None:
-    talk, peer, friend = pair()
+def test_probe_for_another_member_is_dropped() -> None:
+    net, peer, friend = peer_with_puppet()
     friend.says(peer, Probe(77, "sue", *hashes(peer), 0))
-    talk.run(0.001)
+    net.run(0.001)
     friend.expects()
     assert peer.statistics().dropped == {"not for us": 1}
 
 
-def test_a_probe_with_another_table_is_answered_with_a_question() -> None:
-    talk, peer, friend = pair()
+def test_different_table_hash_starts_one_table_sync() -> None:
+    net, peer, friend = peer_with_puppet()
     friend.says(peer, Probe(1, "n0", hashes(peer)[0], OTHER, 0))
     friend.says(peer, Probe(2, "n0", hashes(peer)[0], OTHER, 0))
-    talk.run(0.001)
+    net.run(0.001)
     friend.expects(Ack(1, ANY, ANY), Buckets(ANY), Ack(2, ANY, ANY))
 
 
-def test_equal_tables_are_not_compared_and_the_parts_that_differ_are_told() -> None:
-    talk, peer, friend = pair()
+def test_table_sync_returns_only_the_buckets_that_differ() -> None:
+    net, peer, friend = peer_with_puppet()
     mine = peer._membership.bucket_hashes()
     assert len(mine) == BUCKETS
     for theirs in (mine, (), mine[:5]):
         friend.says(peer, Buckets(theirs))
     friend.says(peer, Buckets((H,) * BUCKETS))
-    talk.run(0.001)
+    net.run(0.001)
     friend.expects(Table((), 0), Table((), 0), Table((), 0), Table((ANY, ANY), 0))
 
 
-def test_a_relay_probes_and_passes_the_answer_on() -> None:
-    talk, peer, friend = pair()
-    target = talk.friend(peer, "target")
-    talk.run(1)
+def test_relay_probes_the_target_and_forwards_the_ack() -> None:
+    net, peer, friend = peer_with_puppet()
+    target = net.friend(peer, "target")
+    net.run(1)
     target.polite = False
     target.heard(Probe)
     friend.heard(ProbeRequest)
     friend.says(peer, ProbeRequest(500, "target", WALL))
-    talk.run(0.001)
+    net.run(0.001)
     (probe,) = target.heard(Probe)
     friend.expects()
     target.says(peer, Ack(probe.sequence, *hashes(peer)))
-    talk.run(0.001)
+    net.run(0.001)
     friend.expects(Ack(500, *hashes(peer)))
 
 
-def test_a_suspect_is_told_so_with_the_next_probe() -> None:
-    talk, peer, friend = pair()
-    other = talk.friend(peer, "other")
-    talk.run(1.1)  # who has just come accuses nobody
+def test_suspect_is_notified_of_the_accusation() -> None:
+    net, peer, friend = peer_with_puppet()
+    other = net.friend(peer, "other")
+    # Accusations from a member that has just joined are ignored.
+    net.run(1.1)
     accused = other.accuses(friend.claim)
     friend.polite = False
     friend.heard(Claims)
     other.says(peer, Claims((accused,)))
-    told = list[Claim]()
+    received = list[Claim]()
     for _ in range(30):
-        talk.run(0.1)
-        told += [c for message in friend.heard(Claims) for c in message.claims]
-    assert accused in told
+        net.run(0.1)
+        received += [c for message in friend.heard(Claims) for c in message.claims]
+    assert accused in received
 
 
-def test_the_probe_of_a_suspect_says_what_it_is_accused_of() -> None:
-    """Lifeguard, IV.C (buddy system): whatever else is news, the suspect hears it with a probe."""
-    talk, peer, friend = pair()
+def test_probe_of_a_suspect_carries_the_accusation() -> None:
+    """Lifeguard's buddy system (IV.C) does not depend on the gossip queue."""
+    net, peer, friend = peer_with_puppet()
     friend.polite = False
-    other = talk.friend(peer, "other")
+    other = net.friend(peer, "other")
     accused = other.accuses(friend.claim)
     while peer._membership.rumors:
         peer._membership.rumors.take(1000, 1)
     friend.heard(Claims)
     peer._prober.send_probe(9, accused)
-    talk._perform(peer)
-    talk.run(0.001)
+    net._perform(peer)
+    net.run(0.001)
     friend.expects(Claims((accused,)), Probe(9, "friend", ANY, ANY, ANY))
 
 
-def test_who_is_taken_for_failed_is_told_when_he_speaks() -> None:
-    talk, peer, friend = pair()
-    other, third = talk.friend(peer, "other"), talk.friend(peer, "third")
-    talk.run(1.1)
+def test_failed_member_is_notified_when_it_sends_and_can_refute() -> None:
+    net, peer, friend = peer_with_puppet()
+    other, third = net.friend(peer, "other"), net.friend(peer, "third")
+    net.run(1.1)
     dead = other.accuses(friend.claim, State.FAILED)
     other.says(peer, Claims((third.accuses(friend.claim), dead)))
-    talk.run(3)
+    net.run(3)
     friend.heard(Claims)
     friend.says(peer, Ack(1, *hashes(peer)))
-    talk.run(0.001)
+    net.run(0.001)
     friend.expects(Claims((dead,)))
     friend.says(peer, Claims((resigned(friend.claim, incarnation=1),)))
-    assert talk.views()["n0"]["friend"] == "alive"
-    assert [kind for _, _, kind, about in talk.events if about == "friend"] == [
+    assert net.views()["n0"]["friend"] == "alive"
+    assert [kind for _, _, kind, about in net.events if about == "friend"] == [
         "MemberJoined", "MemberSuspected", "MemberFailed", "MemberRecovered",
     ]  # fmt: skip
 
 
-def test_a_stranger_is_asked_who_he_is_at_a_bounded_rate() -> None:
-    talk = Conversation()
-    peer = talk.peer("n0")
-    stranger = talk.puppet("p")
+def test_join_requests_to_an_unknown_sender_are_rate_limited() -> None:
+    net = Conversation()
+    peer = net.peer("n0")
+    unknown = net.puppet("p")
     for number in range(10):
-        stranger.says(peer, Ack(number, *hashes(peer)))
-    talk.run(0.1)
-    stranger.expects(Join(ANY, ANY))
+        unknown.says(peer, Ack(number, *hashes(peer)))
+    net.run(0.1)
+    unknown.expects(Join(ANY, ANY))
     assert [member.name for member in peer.members()] == ["n0"]
 
 
-# Any bytes.
+# Invalid input.
 
 
 def state(peer: Peer) -> tuple[Any, ...]:
-    """Everything that nonsense must not change."""
+    """Return the state that invalid input must not change."""
     timers = sorted(map(str, peer._timers._live))
     return peer.members(), peer.digest(), peer.context(), peer.phase, peer.names(), timers
 
 
 @given(noise=st.binary(max_size=MAX_DATAGRAM + 50))
 @settings(max_examples=200)
-def test_any_bytes_change_nothing_but_the_counts(noise: bytes) -> None:
-    talk = Conversation()
-    peer = talk.peer("n0")
+def test_random_bytes_change_only_the_counters(noise: bytes) -> None:
+    net = Conversation()
+    peer = net.peer("n0")
     peer.set("s").add("x")
-    talk.run(0.1)
+    net.run(0.1)
     before = state(peer)
     for datagram in (noise, b"\x01" + noise):
-        talk.give(peer, datagram, where("anybody"))
+        net.give(peer, datagram, where("anybody"))
     assert state(peer) == before
-    figures = peer.statistics()
-    assert figures.datagrams_received == sum(figures.dropped.values()) == 2
-    assert set(figures.dropped) <= {"size", "version", "unopened"}
+    statistics = peer.statistics()
+    assert statistics.datagrams_received == sum(statistics.dropped.values()) == 2
+    assert set(statistics.dropped) <= {"size", "version", "unopened"}
 
 
 @given(noise=st.binary(min_size=1, max_size=200))
 @settings(max_examples=200)
-def test_garbage_under_the_right_secret_changes_nothing_but_the_counts(noise: bytes) -> None:
-    talk, peer, friend = pair()
+def test_encrypted_garbage_changes_only_the_counters(noise: bytes) -> None:
+    net, peer, friend = peer_with_puppet()
     before = state(peer)
-    talk.give(peer, friend.sealer.seal(noise), friend.address)
+    net.give(peer, friend.sealer.seal(noise), friend.address)
     assert peer.statistics().dropped == {"malformed": 1}
     assert state(peer) == before
 
 
-def test_the_wrong_secret_opens_nothing_and_nobody_joins() -> None:
-    talk = Conversation()
+def test_member_with_the_wrong_secret_cannot_join() -> None:
+    net = Conversation()
     peer, foreign = (
-        talk.peer("n0"),
-        talk.peer("n1", secret=b"another", join=[where("n0")]),
+        net.peer("n0"),
+        net.peer("n1", secret=b"another", join=[where("n0")]),
     )
-    stranger = talk.puppet("p", secret=b"another")
-    stranger.says(peer, Join(stranger.claim, 1))
-    talk.run(5)
-    assert talk.views() == {"n0": {"n0": "alive"}, "n1": {"n1": "alive"}}
+    unknown = net.puppet("p", secret=b"another")
+    unknown.says(peer, Join(unknown.claim, 1))
+    net.run(5)
+    assert net.views() == {"n0": {"n0": "alive"}, "n1": {"n1": "alive"}}
     assert set(peer.statistics().dropped) == {"unopened"}
-    # Each call is answered with a notice, and none of it counts as a datagram of a member.
+    # Each join request is answered with a notice, and notices are not counted as traffic.
     assert peer.statistics().datagrams_sent == 0
     assert foreign.statistics().dropped == {}
     assert not foreign.readiness.ready
@@ -239,7 +240,7 @@ def test_the_wrong_secret_opens_nothing_and_nobody_joins() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "reason"),
+    ("corrupt", "reason"),
     [
         (lambda d: b"", "size"),
         (lambda d: d[:OVERHEAD], "size"),
@@ -250,19 +251,19 @@ def test_the_wrong_secret_opens_nothing_and_nobody_joins() -> None:
         (lambda d: d[:30] + bytes([d[30] ^ 1]) + d[31:], "unopened"),
     ],
 )
-def test_a_spoiled_datagram_is_counted_under_its_reason(spoil: Any, reason: str) -> None:
-    _, peer, friend = pair()
+def test_corrupt_datagram_is_counted_by_reason(corrupt: Any, reason: str) -> None:
+    _, peer, friend = peer_with_puppet()
     before = state(peer)
-    peer.receive(spoil(friend.sealed(frame(Ack(1, H, H)))), friend.address, 5 * SECOND)
+    peer.receive(corrupt(friend.sealed(frame(Ack(1, H, H)))), friend.address, 5 * SECOND)
     assert peer.statistics().dropped == {reason: 1}
     assert state(peer) == before
 
 
-def test_the_notice_that_answers_no_call_is_counted_as_such() -> None:
-    _, peer, friend = pair()
+def test_unsolicited_notice_is_counted_and_ignored() -> None:
+    _, peer, friend = peer_with_puppet()
     before = state(peer)
     for times in 1, 2:
-        notice = encode_notice(friend.sealed(frame(Ack(1, H, H))), OLDEST, PROTOCOL)
+        notice = encode_notice(friend.sealed(frame(Ack(1, H, H))), OLDEST_PROTOCOL, PROTOCOL)
         peer.receive(notice, friend.address, 5 * SECOND)
         assert peer.statistics().dropped == {"notice unknown": times}
     assert state(peer) == before
@@ -270,20 +271,21 @@ def test_the_notice_that_answers_no_call_is_counted_as_such() -> None:
 
 @given(st.lists(messages, max_size=4), st.randoms(use_true_random=False))
 @settings(max_examples=150)
-def test_authentic_nonsense_raises_nothing_and_breaks_no_invariant(
-    said: list[Message], random: Random
+def test_arbitrary_authenticated_messages_break_no_invariant(
+    sent: list[Message], random: Random
 ) -> None:
-    """Whoever holds the secret may say anything, also with bytes bent before they were sealed."""
-    talk, peer, friend = pair()
-    plain = bytearray(b"".join(map(frame, said)))
-    assume(len(plain) < MAX_PLAIN - 64)  # what stands before the frames
-    friend.says(peer, *said)
+    """A sender with the secret can encrypt any messages, including corrupted frames."""
+    net, peer, friend = peer_with_puppet()
+    plain = bytearray(b"".join(map(frame, sent)))
+    # Leave room for the datagram header.
+    assume(len(plain) < MAX_PLAIN - 64)
+    friend.says(peer, *sent)
     if plain:
         plain[random.randrange(len(plain))] ^= 1 << random.randrange(8)
-        talk.give(peer, friend.sealed(bytes(plain)), friend.address)
-    talk.run(7)
+        net.give(peer, friend.sealed(bytes(plain)), friend.address)
+    net.run(7)
     peer.set("s").add("still here")
-    talk.run(0.1)
+    net.run(0.1)
     assert peer.phase == "running"
 
 
@@ -311,44 +313,44 @@ ME = claim("n0", address=where("n0"))
     ],
     ids=str,
 )  # fmt: skip
-def test_what_makes_no_sense_does_no_harm(message: Message) -> None:
-    talk, peer, friend = pair()
+def test_peer_survives_semantically_invalid_messages(message: Message) -> None:
+    net, peer, friend = peer_with_puppet()
     for _ in range(3):
         friend.says(peer, message)
-        talk.run(0.3)
-    talk.run(10)
+        net.run(0.3)
+    net.run(10)
     assert peer.phase == "running"
     friend.heard(Ack)
     friend.says(peer, Probe(1, "n0", *hashes(peer), 0))
-    talk.run(0.001)
+    net.run(0.001)
     assert friend.heard(Ack) == [Ack(1, *hashes(peer))]
 
 
-def test_our_own_name_from_elsewhere_is_a_conflict_and_is_not_listened_to() -> None:
-    talk, peer, _ = pair()
-    twin = talk.puppet("twin", epoch=1)
+def test_datagram_from_own_name_is_a_conflict_and_is_dropped() -> None:
+    net, peer, _ = peer_with_puppet()
+    twin = net.puppet("twin", epoch=1)
     twin.name = "n0"
     twin.says(peer, Join(claim("n7"), 0))
     assert peer.statistics().name_conflicts == 1
     assert peer.statistics().dropped == {"own name": 1}
-    assert "n7" not in talk.views()["n0"]
+    assert "n7" not in net.views()["n0"]
 
 
-def test_memory_for_strangers_is_bounded() -> None:
-    talk, peer, _ = pair()
+def test_unknown_senders_use_bounded_memory() -> None:
+    net, peer, _ = peer_with_puppet()
     for number in range(300):
-        stranger = talk.puppet(f"stranger {number}")
-        stranger.says(peer, Ack(1, H, H), Probe(2, "n0", H, H, 0), Pull(1, 1, b""))
-    talk.run(1)
+        unknown = net.puppet(f"stranger {number}")
+        unknown.says(peer, Ack(1, H, H), Probe(2, "n0", H, H, 0), Pull(1, 1, b""))
+    net.run(1)
     assert len(peer.members()) == 2
     assert len(peer._replication._seen) <= 2
     assert len(peer._timers._live) < 12
 
 
-# Driving.
+# The driver interface.
 
 
-def test_before_the_start_and_after_the_end_nothing_happens() -> None:
+def test_peer_is_inert_before_start_and_after_leaving() -> None:
     random = Random(1)
     peer = Peer(
         name="n0", address=where("n0"), secret=b"", wall=lambda: WALL, random=random,
@@ -368,44 +370,44 @@ def test_before_the_start_and_after_the_end_nothing_happens() -> None:
             peer.effects()
 
 
-def test_waking_early_is_harmless_and_late_is_fine() -> None:
-    talk, peer, _friend = pair()
+def test_early_and_late_wake_ups_are_harmless() -> None:
+    net, peer, _friend = peer_with_puppet()
     for step in range(200):
-        peer.wake(talk.now + step)
+        peer.wake(net.now + step)
     assert peer.effects() == []
-    peer.wake(talk.now + 3600 * SECOND)
+    peer.wake(net.now + 3600 * SECOND)
     due = peer.next_wake
     assert due is not None
-    assert due > talk.now + 3600 * SECOND
-    assert talk.views()["n0"]["friend"] == "alive"
+    assert due > net.now + 3600 * SECOND
+    assert net.views()["n0"]["friend"] == "alive"
     assert len(peer.effects()) <= 3
 
 
-def test_only_who_is_woken_late_is_behind_and_an_answer_shows_that_it_no_longer_is() -> None:
-    talk, peer, _friend = pair()
-    talk.run(5.0)
+def test_late_wake_up_marks_the_peer_as_lagging_until_the_next_ack() -> None:
+    net, peer, _friend = peer_with_puppet()
+    net.run(5.0)
     assert peer._membership.health.behind == 0
     due = peer.next_wake
     assert due is not None
-    late = due + talk.timing.late + 1
+    late = due + net.timing.late + 1
     peer.wake(late)
-    talk._perform(peer)
+    net._perform(peer)
     assert peer._membership.health.behind == late
-    talk.run(5.0)
+    net.run(5.0)
     assert peer._membership.health.behind == 0
 
 
-def test_a_local_write_asks_to_be_woken_at_once_and_tells_the_driver() -> None:
-    _, peer, _ = pair()
-    told = list[int]()
-    peer.on_write = lambda: told.append(1)
+def test_local_write_notifies_the_driver_and_requests_a_wake_up() -> None:
+    _, peer, _ = peer_with_puppet()
+    notifications = list[int]()
+    peer.on_write = lambda: notifications.append(1)
     peer.map("m")["k"] = 1
-    assert told == [1]
+    assert notifications == [1]
     assert peer.next_wake == 0
 
 
-def test_the_data_of_a_peer_is_named_and_typed() -> None:
-    _, peer, _ = pair()
+def test_values_have_a_name_and_a_fixed_type() -> None:
+    _, peer, _ = peer_with_puppet()
     peer.counter("visits").increment(2)
     peer.set("online").add("x")
     peer.map("config")["k"] = "v"
@@ -425,65 +427,69 @@ def test_the_data_of_a_peer_is_named_and_typed() -> None:
         {"tags": {f"{number}": "" for number in range(257)}},
     ],
 )
-def test_what_cannot_be_carried_is_refused_at_once(options: dict[str, Any]) -> None:
+def test_constructor_rejects_an_invalid_name_or_tags(options: dict[str, Any]) -> None:
     random = Random(1)
     usual: dict[str, Any] = {"name": "n0", "address": where("n0"), "secret": b"s"}
-    with pytest.raises(ValueError, match=r"cannot name a member|at most 256 tags, of 4096 bytes"):
+    with pytest.raises(ValueError, match=r"invalid member name|exceed 256 entries or 4096 bytes"):
         Peer(wall=lambda: WALL, random=random, entropy=random.randbytes, **usual | options)
 
 
-def test_the_largest_member_can_be_accused_and_say_goodbye() -> None:
-    """The longest name with the most tags still fits every datagram that it has to fit."""
+def test_member_with_the_largest_claim_can_fail_and_leave() -> None:
+    """Claims with the longest name and the most inline tags must still fit in a datagram."""
     name = "n" * 64
     tags = {f"{number:03}": "t" * 5 for number in range(64)}
-    talk = Conversation()
-    large = talk.peer(name, tags=tags)
-    other = talk.peer("o" * 64, tags=tags, join=[large.address])
-    talk.until(talk.settled, 10)
-    talk.kill(other.name)
-    talk.until(lambda: talk.views()[name][other.name] == "failed", 10)
-    talk.peer(other.name, tags=tags, join=[large.address])
-    talk.until(talk.settled, 10)
-    talk.leave(large)
-    talk.until(lambda: large.phase == "left", 5)
-    assert talk.views()[other.name][name] == "left"
+    net = Conversation()
+    large = net.peer(name, tags=tags)
+    other = net.peer("o" * 64, tags=tags, join=[large.address])
+    net.until(net.settled, 10)
+    net.kill(other.name)
+    net.until(lambda: net.views()[name][other.name] == "failed", 10)
+    net.peer(other.name, tags=tags, join=[large.address])
+    net.until(net.settled, 10)
+    net.leave(large)
+    net.until(lambda: large.phase == "left", 5)
+    assert net.views()[other.name][name] == "left"
 
 
-def test_no_datagram_is_larger_than_promised() -> None:
-    talk = Conversation()
-    talk.listening = True
-    peers = [talk.peer(f"n{i}", tags={"t": "x" * 500}, join=[where("n0")]) for i in range(8)]
+def test_datagrams_never_exceed_the_maximum_size() -> None:
+    net = Conversation()
+    net.listening = True
+    peers = [net.peer(f"n{i}", tags={"t": "x" * 500}, join=[where("n0")]) for i in range(8)]
     peers[0].map("m").update({f"key {i}": "v" * (i % 900) for i in range(300)})
     peers[1].map("m")["large"] = "v" * 5000
-    talk.until(talk.agreed, 20)
-    assert MAX_PLAIN < max(map(len, talk.wire)) <= MAX_DATAGRAM
+    net.until(net.agreed, 20)
+    assert MAX_PLAIN < max(map(len, net.wire)) <= MAX_DATAGRAM
 
 
-def test_a_crowd_of_strangers_is_not_answered_one_and_all(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A million names in one interval, of somebody who has the secret."""
-    monkeypatch.setattr(dispatch, "INTRODUCING_MAX", 3)
-    talk = Conversation()
-    peer = talk.peer("n0")
-    for crowd in ("some", "later"):  # each interval anew
-        strangers = [talk.puppet(f"{crowd} {number}") for number in range(9)]
-        for stranger in strangers:
-            stranger.says(peer, Ack(1, bytes(8), bytes(8)))
-        talk.run(0.1)
-        assert [len(stranger.heard(Join)) for stranger in strangers] == [1] * 3 + [0] * 6
-        talk.run(0.3)
+def test_responses_to_unknown_senders_are_limited_per_interval(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A sender with the secret could use a million names in one interval."""
+    monkeypatch.setattr(dispatch, "MAX_INTRODUCTIONS", 3)
+    net = Conversation()
+    peer = net.peer("n0")
+    # The limit applies to each interval separately.
+    for crowd in ("some", "later"):
+        senders = [net.puppet(f"{crowd} {number}") for number in range(9)]
+        for unknown in senders:
+            unknown.says(peer, Ack(1, bytes(8), bytes(8)))
+        net.run(0.1)
+        assert [len(unknown.heard(Join)) for unknown in senders] == [1] * 3 + [0] * 6
+        net.run(0.3)
 
 
-def test_a_member_that_failed_with_its_data_holds_no_newcomer_up() -> None:
-    talk = Conversation()
-    newcomer = talk.peer("n0", join=[where("nobody")])
-    friend, other = talk.puppet("friend"), talk.puppet("other")
+def test_admission_from_a_failed_member_does_not_block_readiness() -> None:
+    net = Conversation()
+    newcomer = net.peer("n0", join=[where("nobody")])
+    friend, other = net.puppet("friend"), net.puppet("other")
     other.polite = True
     for puppet in (friend, other):
         puppet.admits = False
         puppet.says(newcomer, Join(puppet.claim, 1))
-    talk.until(lambda: talk.views()["n0"].get("friend") == "failed", 30)
+    net.until(lambda: net.views()["n0"].get("friend") == "failed", 30)
     held = encode(STORE, Fragment({}, CausalContext([("lost", 1, 3)])))
-    friend.says(newcomer, Admission(1, bytes(8), held))  # only this way is open
+    # The failed puppet can still send, but it never responds.
+    friend.says(newcomer, Admission(1, bytes(8), held))
     assert newcomer.readiness.reason == "other has not answered yet"
     other.admits = True
-    talk.until(lambda: newcomer.readiness.ready, 10)
+    net.until(lambda: newcomer.readiness.ready, 10)

@@ -1,4 +1,4 @@
-"""What a member remembers across restarts."""
+"""The records that a member persists and recovers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def saved(records: Persistence, of: Store | None = None) -> dict[bytes, bytes | 
     return dict(records.take(of or store()))
 
 
-def test_the_first_boot_makes_a_key_and_an_epoch_and_saves_them() -> None:
+def test_first_run_generates_and_saves_a_key_and_an_epoch() -> None:
     records = Persistence({})
     assert records.identity(entropy) == entropy(32)
     assert records.next_epoch(1000, bytes) == 1000
@@ -39,19 +39,19 @@ def test_the_first_boot_makes_a_key_and_an_epoch_and_saves_them() -> None:
     assert saved(records) == {}
 
 
-def test_the_key_stays_and_the_epoch_grows_also_when_the_clock_went_back() -> None:
+def test_restart_keeps_the_key_and_raises_the_epoch_even_if_the_clock_went_back() -> None:
     first = Persistence({})
     first.identity(entropy)
     first.next_epoch(1000, bytes)
     disk = {key: value for key, value in saved(first).items() if value is not None}
-    again = Persistence(disk)
-    assert again.identity(lambda _: pytest.fail("a new key was made")) == entropy(32)
-    assert again.next_epoch(500, bytes) == 1001
+    restarted = Persistence(disk)
+    assert restarted.identity(lambda _: pytest.fail("a new key was made")) == entropy(32)
+    assert restarted.next_epoch(500, bytes) == 1001
     assert Persistence(disk).next_epoch(500, lambda size: bytes(size - 1) + b"\x09") == 1010
     assert Persistence(disk).next_epoch(5000, bytes) == 5000
 
 
-def test_a_boot_with_a_clock_centuries_ahead_can_be_followed_by_others():
+def test_clock_centuries_ahead_does_not_exhaust_the_epochs():
     disk = {}
     for year in (2150, 2300, 2500):
         ahead = Persistence(disk)
@@ -60,14 +60,14 @@ def test_a_boot_with_a_clock_centuries_ahead_can_be_followed_by_others():
     assert Persistence(disk).next_epoch(5000, bytes) == 5000
 
 
-def test_a_key_that_is_given_counts_at_the_first_boot_only() -> None:
+def test_given_key_seed_is_used_only_on_the_first_run() -> None:
     records = Persistence({})
     assert records.identity(entropy, b"k" * 32) == b"k" * 32
     disk = {key: value for key, value in saved(records).items() if value is not None}
     assert Persistence(disk).identity(entropy, b"other" * 7) == b"k" * 32
 
 
-def test_addresses_of_members_are_kept_until_they_leave() -> None:
+def test_member_address_is_saved_until_the_member_is_forgotten() -> None:
     records = Persistence({})
     records.remember(bob())
     disk = {key: value for key, value in saved(records).items() if value is not None}
@@ -79,7 +79,7 @@ def test_addresses_of_members_are_kept_until_they_leave() -> None:
     assert list(saved(records).values()) == [None, None]
 
 
-def test_the_latest_claim_is_kept_when_a_member_leaves_too() -> None:
+def test_claim_is_retained_after_a_member_leaves() -> None:
     records = Persistence({})
     records.remember(bob())
     disk = {key: value for key, value in saved(records).items() if value is not None}
@@ -88,20 +88,20 @@ def test_the_latest_claim_is_kept_when_a_member_leaves_too() -> None:
     gone = {key: value for key, value in saved(records).items() if value is not None}
     assert Persistence(gone).known_claims() == [bob(state=State.LEFT)]
     assert list(Persistence(gone).known_names()) == []
-    # A release without these records met Bob again.
+    # An older release, which ignores claim records, has seen Bob rejoin.
     assert Persistence(disk | gone).known_claims() == []
 
 
-def test_of_too_many_members_those_that_left_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_that_left_are_evicted_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(persistence, "MAX_MEMBERS", 3)
     records = Persistence({})
     for number in range(5):
         records.depart(claim(f"a{number}", state=State.LEFT))
     records.remember(bob())
     disk = {key: value for key, value in saved(records).items() if value is not None}
-    again = Persistence(disk)
-    assert [known.name for known in again.known_claims()] == ["bob", "a0", "a1"]
-    assert list(saved(again).values()) == [None] * 3
+    restarted = Persistence(disk)
+    assert [known.name for known in restarted.known_claims()] == ["bob", "a0", "a1"]
+    assert list(saved(restarted).values()) == [None] * 3
 
 
 @pytest.mark.parametrize(
@@ -114,36 +114,37 @@ def test_of_too_many_members_those_that_left_are_dropped(monkeypatch: pytest.Mon
         ({b"n": b" \xff"}, ""),
     ],
 )
-def test_the_name_in_a_directory_of_an_earlier_release(
+def test_name_is_recovered_from_the_records_of_older_releases(
     directory: dict[bytes, bytes], name: str
 ) -> None:
     assert Persistence(directory).former_name() == name
 
 
-def test_a_new_name_is_that_of_earlier_boots_too_and_a_copy_forgets_them() -> None:
+def test_rename_reassigns_previous_replicas_and_a_clone_forgets_them() -> None:
     records = Persistence({b"w1": b"web", b"w2": b"db"})
     records.begin_replica("3", "web")
     records.rename("web-2")
     disk = {b"w1": b"web", b"w2": b"db"} | saved(records)
-    again = Persistence({key: value for key, value in disk.items() if value is not None})
-    assert again.former_replicas() == {"1": "web-2", "2": "db", "3": "web-2"}
-    assert again.former_name() == "web-2"
-    assert again.begin_anew(entropy) == entropy(32)
-    assert saved(again) == {b"i": entropy(32), b"w1": None, b"w2": None, b"w3": None}
+    restarted = Persistence({key: value for key, value in disk.items() if value is not None})
+    assert restarted.former_replicas() == {"1": "web-2", "2": "db", "3": "web-2"}
+    assert restarted.former_name() == "web-2"
+    assert restarted.begin_anew(entropy) == entropy(32)
+    assert saved(restarted) == {b"i": entropy(32), b"w1": None, b"w2": None, b"w3": None}
 
 
-def test_the_data_is_not_held_twice() -> None:
+def test_data_records_are_released_after_loading() -> None:
     first = store()
     first.open("s", ORSet).add("x")
     records = Persistence({})
     records.remember(bob())
-    again = Persistence({k: v for k, v in saved(records, first).items() if v is not None})
-    again.load_into(store("another"))
-    assert len(again._recovered) == 2  # both of Bob
-    assert list(again.known_names()) == ["bob"]
+    restarted = Persistence({k: v for k, v in saved(records, first).items() if v is not None})
+    restarted.load_into(store("another"))
+    # Only Bob's address and claim records remain.
+    assert len(restarted._recovered) == 2
+    assert list(restarted.known_names()) == ["bob"]
 
 
-def test_the_data_comes_back() -> None:
+def test_data_is_recovered_under_a_new_replica() -> None:
     records, first = Persistence({}), store("first")
     first.open("s", ORSet).add("x")
     disk = {key: value for key, value in saved(records, first).items() if value is not None}
@@ -157,7 +158,7 @@ def test_the_data_comes_back() -> None:
     assert second.context.last("second") == 1
 
 
-def test_without_a_disk_nothing_piles_up() -> None:
+def test_records_do_not_accumulate_without_a_disk() -> None:
     records, data = Persistence(None), store()
     records.identity(entropy)
     records.next_epoch(1, bytes)
@@ -169,7 +170,7 @@ def test_without_a_disk_nothing_piles_up() -> None:
 
 
 @given(st.dictionaries(st.binary(min_size=1, max_size=6), st.binary(max_size=12), max_size=6))
-def test_records_that_rotted_are_refused_in_one_way(disk: dict[bytes, bytes]) -> None:
+def test_corrupt_records_raise_only_crdt_error(disk: dict[bytes, bytes]) -> None:
     records = Persistence(disk)
     try:
         records.identity(entropy)

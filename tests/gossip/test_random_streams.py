@@ -1,4 +1,4 @@
-"""Each machine draws for itself, and works only when it has something to do."""
+"""Components have independent random streams, and run only when they have work."""
 
 from __future__ import annotations
 
@@ -9,29 +9,30 @@ from coterie.gossip.random_streams import RandomStreams
 from tests.gossip.conversation import Conversation
 
 
-def test_a_draw_of_one_machine_changes_no_other() -> None:
+def test_streams_are_independent() -> None:
     one, other = RandomStreams(Random(1)), RandomStreams(Random(1))
-    one.stream("a machine more").random()
+    one.stream("extra component").random()
     drawn = [one.stream(name).random() for name in ("prober", "reconnect")]
     assert drawn == [other.stream(name).random() for name in ("reconnect", "prober")][::-1]
     assert len({*drawn, RandomStreams(Random(2)).stream("prober").random()}) == 3
 
 
-def test_no_machine_works_at_the_end_of_a_call_that_concerns_none() -> None:
-    talk = Conversation()
-    peer, other = talk.cluster(2)
-    talk.run(20)
+def test_idle_components_do_not_run() -> None:
+    net = Conversation()
+    peer, other = net.cluster(2)
+    net.run(20)
     worked: list[str] = []
 
-    def noted(peer: Peer) -> None:
+    def instrument(peer: Peer) -> None:
         peer._steps = tuple(
             (name, lambda now, name=name, step=step: (worked.append(name), step(now)))
             for name, step in peer._steps
         )
 
-    noted(peer)
-    talk.run(10)  # probes and answers
+    instrument(peer)
+    # Only probes and acks are exchanged.
+    net.run(10)
     assert worked == []
-    talk.kill(other.name)
-    talk.until(lambda: bool(talk.told("MemberSuspected", other.name)), 10)
+    net.kill(other.name)
+    net.until(lambda: bool(net.told("MemberSuspected", other.name)), 10)
     assert {"news", "quorum", "presence"} <= {*worked}

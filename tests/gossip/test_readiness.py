@@ -1,4 +1,4 @@
-"""When a member that has started can be relied on, above all where several start together."""
+"""When a new member becomes ready, especially if several members start together."""
 
 from __future__ import annotations
 
@@ -11,77 +11,79 @@ from coterie.sim import Simulation
 from tests.gossip.conversation import NOTHING, Conversation, where
 
 
-def ready(talk: Conversation) -> list[str]:
-    return [name for name, peer in talk.peers.items() if peer.readiness.ready]
+def ready(net: Conversation) -> list[str]:
+    return [name for name, peer in net.peers.items() if peer.readiness.ready]
 
 
-def test_a_member_without_addresses_is_ready_at_once() -> None:
-    talk = Conversation()
-    peer = talk.peer("n0", join=[where("n0")])
+def test_member_without_other_seeds_is_ready_immediately() -> None:
+    net = Conversation()
+    peer = net.peer("n0", join=[where("n0")])
     assert peer.readiness.ready
 
 
-def test_newcomers_that_know_only_each_other_wait_for_the_one_that_they_join() -> None:
-    talk = Conversation()
+def test_newcomers_that_know_only_each_other_wait_for_their_seed() -> None:
+    net = Conversation()
     for name in ("n1", "n2", "n3"):
-        talk.peer(name, join=[where("n0"), where("n1")])
-    talk.run(8)
-    assert talk.settled()
-    assert ready(talk) == []
-    assert talk.peers["n2"].readiness.reason == f"{where('n0')} has not answered yet"
-    talk.peer("n0")
-    assert talk.until(lambda: len(ready(talk)) == 4, 3) <= 1.5
+        net.peer(name, join=[where("n0"), where("n1")])
+    net.run(8)
+    assert net.settled()
+    assert ready(net) == []
+    assert net.peers["n2"].readiness.reason == f"{where('n0')} has not answered yet"
+    net.peer("n0")
+    assert net.until(lambda: len(ready(net)) == 4, 3) <= 1.5
 
 
-def test_newcomers_end_their_wait_together_when_nobody_is_there() -> None:
-    talk = Conversation()
-    talk.refuses = True  # a port without a process is as silent as an address without a host
-    talk.peer("n1", join=[where("n0")])
-    talk.run(6)
-    talk.peer("n2", join=[where("n0"), where("n1")])
-    talk.run(3.9)
-    assert ready(talk) == []
-    talk.run(1.2)
-    assert ready(talk) == ["n1", "n2"]
+def test_newcomers_stop_waiting_together_when_the_seed_is_silent() -> None:
+    net = Conversation()
+    # An ICMP error must be treated like no response at all.
+    net.refuses = True
+    net.peer("n1", join=[where("n0")])
+    net.run(6)
+    net.peer("n2", join=[where("n0"), where("n1")])
+    net.run(3.9)
+    assert ready(net) == []
+    net.run(1.2)
+    assert ready(net) == ["n1", "n2"]
 
 
-def test_newcomers_that_all_list_each_other_are_ready_once_all_have_met() -> None:
-    talk = Conversation()
+def test_mutual_seeds_are_ready_once_all_have_responded() -> None:
+    net = Conversation()
     names = ("n0", "n1", "n2")
     for name in names:
-        talk.peer(name, join=[where(other) for other in names])
-    assert talk.until(lambda: len(ready(talk)) == 3, 3) <= 1.5
+        net.peer(name, join=[where(other) for other in names])
+    assert net.until(lambda: len(ready(net)) == 3, 3) <= 1.5
 
 
-def test_members_that_a_disk_remembers_are_waited_for() -> None:
-    talk = Conversation()
+def test_restarted_member_waits_for_persisted_members() -> None:
+    net = Conversation()
     disks = {"n0": {}, "n1": {}}
     for name in disks:
-        talk.peer(name, join=[where("n0")], recovered={})
-    talk.until(talk.settled, 10)
+        net.peer(name, join=[where("n0")], recovered={})
+    net.until(net.settled, 10)
     for name in disks:
-        disks[name] = dict(talk.disks[name])
-        talk.kill(name)
-    again = talk.peer("n0", recovered=disks["n0"])
-    talk.run(5)
-    assert not again.readiness.ready
-    talk.peer("n1", recovered=disks["n1"])
-    assert talk.until(lambda: len(ready(talk)) == 2, 3) <= 1.5
+        disks[name] = dict(net.disks[name])
+        net.kill(name)
+    restarted_peer = net.peer("n0", recovered=disks["n0"])
+    net.run(5)
+    assert not restarted_peer.readiness.ready
+    net.peer("n1", recovered=disks["n1"])
+    assert net.until(lambda: len(ready(net)) == 2, 3) <= 1.5
 
 
-def test_a_member_of_the_last_release_counts_as_one_that_does_not_wait() -> None:
-    talk = Conversation()
-    newcomer = talk.peer("n1", join=[where("n0"), where("old")])
-    old = talk.puppet("old")  # it answers `ADMITTED`, as releases before 0.3 do at any time
+def test_admission_from_an_older_release_ends_the_wait() -> None:
+    net = Conversation()
+    newcomer = net.peer("n1", join=[where("n0"), where("old")])
+    # The puppet always responds with `ADMITTED`, as releases before 0.3 do.
+    old = net.puppet("old")
     old.says(newcomer, Join(old.claim, 1))
-    talk.run(0.1)
+    net.run(0.1)
     assert newcomer.readiness.ready
 
 
-def test_the_members_that_an_admission_comes_with_have_to_admit_too() -> None:
-    talk = Conversation()
-    newcomer = talk.peer("n1", join=[where("n0")])
-    old, third = talk.puppet("old"), talk.puppet("third")
+def test_members_announced_with_an_admission_must_also_admit() -> None:
+    net = Conversation()
+    newcomer = net.peer("n1", join=[where("n0")])
+    old, third = net.puppet("old"), net.puppet("third")
     old.admits = third.admits = False
     old.says(newcomer, Join(old.claim, 1))
     held = blake2b(NOTHING, digest_size=HASH_BYTES).digest()
@@ -91,72 +93,75 @@ def test_the_members_that_an_admission_comes_with_have_to_admit_too() -> None:
     assert newcomer.readiness.ready
 
 
-def test_a_newcomer_tells_those_that_it_admitted_when_its_wait_is_over() -> None:
-    talk = Conversation()
-    newcomer = talk.peer("n1", join=[where("n0")])
-    old = talk.puppet("old")
+def test_newcomer_releases_early_admissions_when_its_wait_ends() -> None:
+    net = Conversation()
+    newcomer = net.peer("n1", join=[where("n0")])
+    old = net.puppet("old")
     old.admits, old.polite = False, True
     old.says(newcomer, Join(old.claim, 1))
     old.says(newcomer, AdmissionRequest(bytes(8)))
-    talk.run(0.01)
+    net.run(0.01)
     assert [each.standing for each in old.heard(Admission)] == [4]
     old.admits = True
-    talk.run(0.2)
+    net.run(0.2)
     assert [each.standing for each in old.heard(Admission)] == [1]
 
 
-def test_those_that_it_tells_hear_of_the_members_that_ended_its_wait() -> None:
-    talk = Conversation()
-    newcomer = talk.peer("n1", join=[where("n0")])
-    early, third = talk.puppet("early"), talk.puppet("third")
+def test_release_announces_the_members_that_ended_the_wait() -> None:
+    net = Conversation()
+    newcomer = net.peer("n1", join=[where("n0")])
+    early, third = net.puppet("early"), net.puppet("third")
     for puppet in (early, third):
         puppet.admits, puppet.polite = False, True
         puppet.says(newcomer, Join(puppet.claim, 1))
     early.says(newcomer, AdmissionRequest(bytes(8)))
-    talk.run(5)  # the news of them has gone round, and may have got lost
+    # Let the gossip about these members end. The puppet might have missed it.
+    net.run(5)
     early.heard(Claims)
     held = blake2b(NOTHING, digest_size=HASH_BYTES).digest()
     third.says(newcomer, Admission(1, held, NOTHING))
-    talk.run(0.001)
-    told = [claim.name for claims in early.heard(Claims) for claim in claims.claims]
-    assert told == ["third"]
+    net.run(0.001)
+    announced = [claim.name for claims in early.heard(Claims) for claim in claims.claims]
+    assert announced == ["third"]
 
 
-def test_that_a_member_does_not_reach_us_is_told_only_after_ten_seconds() -> None:
-    talk = Conversation()
-    talk.run(60)  # the clock of a machine does not begin with its processes
-    newcomer = talk.peer("n1", join=[where("old")])
-    old = talk.puppet("old")
+def test_unreachable_warning_is_emitted_only_after_ten_seconds() -> None:
+    net = Conversation()
+    # The monotonic clock does not start at zero for a new process.
+    net.run(60)
+    newcomer = net.peer("n1", join=[where("old")])
+    old = net.puppet("old")
     old.admits, old.polite = False, True
     old.says(newcomer, Join(old.claim, 1))
-    talk.run(9)
-    assert not talk.effects("n1", Trouble)
-    talk.run(3)
-    assert [trouble.kind for trouble in talk.effects("n1", Trouble)] == ["unreached"]
+    net.run(9)
+    assert not net.effects("n1", Trouble)
+    net.run(3)
+    assert [trouble.kind for trouble in net.effects("n1", Trouble)] == ["unreached"]
 
 
 def test_newcomers_have_no_leader_before_they_are_ready() -> None:
-    talk = Conversation()
+    net = Conversation()
     for name in ("n1", "n2"):
-        talk.peer(name, join=[where("n0"), where("n1")])
-    stood = [
-        peer.elections.stand("mail", talk.now, majority=False, notify=lambda: None)
-        for peer in talk.peers.values()
+        net.peer(name, join=[where("n0"), where("n1")])
+    candidacies = [
+        peer.elections.stand("mail", net.now, majority=False, notify=lambda: None)
+        for peer in net.peers.values()
     ]
-    talk.run(9)
-    assert talk.settled()
-    assert not any(candidacy.leads for candidacy in stood)
-    talk.run(5)
-    assert sum(candidacy.leads for candidacy in stood) == 1
+    net.run(9)
+    assert net.settled()
+    assert not any(candidacy.leads for candidacy in candidacies)
+    net.run(5)
+    assert sum(candidacy.leads for candidacy in candidacies) == 1
 
 
-def test_the_simulator_notices_newcomers_that_take_each_other_for_the_cluster(monkeypatch) -> None:
+def test_simulator_detects_newcomers_that_do_not_wait_for_their_seeds(monkeypatch) -> None:
     def restarted() -> set[str]:
         sim = Simulation(nodes=4, seed=3)
         sim.run(5)
         for node in sim.nodes:
             node.crash()
-        for name in ("n1", "n2"):  # they call n0, too
+        # These members also have n0 as a seed.
+        for name in ("n1", "n2"):
             sim[name].restart()
         sim.run(2)
         return {found.invariant for found in sim.violations()}

@@ -1,6 +1,6 @@
-"""Replays: a recorded datagram can be sent again from any address, and must bring little.
+"""An attacker can replay a datagram from any address, so replays must not be amplified.
 
-What is asked here is how much a small datagram brings, where to, and how often.
+These tests check the size and the destination of the responses.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from coterie.gossip.wire.messages import (
 from tests.gossip.conversation import Conversation, claim
 from tests.gossip.frames import frame
 
-STRANGER = Address("192.0.2.9", 99)
+THIRD_PARTY = Address("192.0.2.9", 99)
 LARGE = "".join(chr(ord("a") + number % 26) for number in range(200_000))
 
 
-def brings(talk: Conversation, peer: Peer, datagram: bytes, source: Address) -> list[Transmit]:
-    """What a peer sends when it gets this datagram from there."""
-    peer.receive(datagram, source, talk.now)
+def responses_to(net: Conversation, peer: Peer, datagram: bytes, source: Address) -> list[Transmit]:
+    """Return the datagrams that `peer` sends in response to `datagram` from `source`."""
+    peer.receive(datagram, source, net.now)
     return [effect for effect in peer.effects() if isinstance(effect, Transmit)]
 
 
@@ -35,70 +35,71 @@ def size(sent: list[Transmit]) -> int:
     return sum(len(transmit.datagram) for transmit in sent)
 
 
-def recorded(talk: Conversation, sender: str, kind: type[Message]) -> list[bytes]:
-    """The datagrams of a peer, as they went over the wire, that have such a message."""
+def recorded(net: Conversation, sender: str, kind: type[Message]) -> list[bytes]:
+    """Return the captured datagrams from `sender` that contain a message of type `kind`."""
     found = []
-    for datagram in talk.wire:
-        who, _, _, messages, _ = talk.wiretap.open(datagram)
-        if who == sender and any(isinstance(message, kind) for message in messages):
+    for datagram in net.wire:
+        origin, _, _, messages, _ = net.wiretap.open(datagram)
+        if origin == sender and any(isinstance(message, kind) for message in messages):
             found.append(datagram)
     return found
 
 
-def written() -> tuple[Conversation, Peer, Peer]:
-    """One of two wrote something large, and it was fetched, while somebody listened."""
-    talk = Conversation()
-    one, other = talk.cluster(2)
-    talk.listening = True
+def after_large_write() -> tuple[Conversation, Peer, Peer]:
+    """Return two peers that have replicated a large write, with the traffic captured."""
+    net = Conversation()
+    one, other = net.cluster(2)
+    net.listening = True
     one.map("m")["large"] = LARGE
     for number in range(2000):
         one.map("m")[f"key {number}"] = "value" * 10
-    talk.run(5)
-    assert talk.agreed()
-    return talk, one, other
+    net.run(5)
+    assert net.agreed()
+    return net, one, other
 
 
-def test_whoever_repeats_what_a_member_said_gets_no_answer() -> None:
-    talk, one, other = written()
+def test_replayed_session_datagram_gets_no_response() -> None:
+    net, one, other = after_large_write()
     dropped = one.statistics().dropped.get("repeated", 0)
-    spoken = [recorded(talk, other.name, kind) for kind in (Want, Pull, Probe)]
-    assert all(spoken)
-    for old in chain(*spoken):
-        for source in (other.address, STRANGER):
-            assert brings(talk, one, old, source) == []
+    captured = [recorded(net, other.name, kind) for kind in (Want, Pull, Probe)]
+    assert all(captured)
+    for old in chain(*captured):
+        for source in (other.address, THIRD_PARTY):
+            assert responses_to(net, one, old, source) == []
     repeated = one.statistics().dropped["repeated"] - dropped
-    assert repeated == 2 * sum(map(len, spoken))
+    assert repeated == 2 * sum(map(len, captured))
 
 
-def test_who_pulls_in_anothers_name_does_not_keep_it_from_being_answered() -> None:
-    talk = Conversation()
-    one, other = talk.cluster(2)
-    forger = talk.puppet(other.name + "x")
+def test_forged_pull_does_not_block_the_real_member() -> None:
+    net = Conversation()
+    one, other = net.cluster(2)
+    forger = net.puppet(other.name + "x")
     forger.name, forger.epoch = other.name, other._membership.me.epoch
     forger.says(one, Pull(2**64 - 1, 1, one.store.summary()))
-    talk.cut([one.name], [other.name])
+    net.cut([one.name], [other.name])
     one.map("m")["large"] = LARGE
-    talk.run(0.5)  # what was pushed is lost, so that it has to be pulled
-    talk.heal()
-    talk.until(talk.agreed, 10)
+    # The push is lost, so the data has to be pulled.
+    net.run(0.5)
+    net.heal()
+    net.until(net.agreed, 10)
     assert one.statistics().dropped.get("stale", 0) == 0
 
 
-def test_a_pull_of_an_earlier_boot_is_not_answered() -> None:
-    talk, one, other = written()
-    old = recorded(talk, other.name, Pull)[-1]
-    talk.kill(other.name)
-    talk.peer(other.name, join=[one.address], address=other.address)
-    talk.until(talk.agreed, 10)
-    assert size(brings(talk, one, old, STRANGER)) <= MAX_DATAGRAM
+def test_pull_from_a_previous_epoch_is_not_served() -> None:
+    net, one, other = after_large_write()
+    old = recorded(net, other.name, Pull)[-1]
+    net.kill(other.name)
+    net.peer(other.name, join=[one.address], address=other.address)
+    net.until(net.agreed, 10)
+    assert size(responses_to(net, one, old, THIRD_PARTY)) <= MAX_DATAGRAM
 
 
-def test_who_is_not_where_it_says_is_told_one_datagram_of_what_differs() -> None:
-    talk = Conversation()
-    peer = talk.peer("n0")
-    friend = talk.friend(peer)
+def test_table_sync_response_to_an_unadvertised_address_is_limited() -> None:
+    net = Conversation()
+    peer = net.peer("n0")
+    friend = net.friend(peer)
     for number in range(250):
         friend.says(peer, Claims((claim(f"m{number}"),)))
-    question = friend.sealed(frame(Buckets((b"01234567",) * BUCKETS)))
-    assert size(brings(talk, peer, question, STRANGER)) <= 2 * MAX_DATAGRAM
-    assert size(brings(talk, peer, question, friend.address)) > 20 * MAX_DATAGRAM
+    request = friend.sealed(frame(Buckets((b"01234567",) * BUCKETS)))
+    assert size(responses_to(net, peer, request, THIRD_PARTY)) <= 2 * MAX_DATAGRAM
+    assert size(responses_to(net, peer, request, friend.address)) > 20 * MAX_DATAGRAM

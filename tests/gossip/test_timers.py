@@ -1,4 +1,4 @@
-"""One deadline out of many: order, moving, stopping, and nothing twice."""
+"""Ordering, rescheduling and cancellation of timers."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from coterie.gossip.timers import Timers
 
 
-class Noted:
-    """Timers whose actions are noted by key."""
+class Recorder:
+    """Timers that log their key when they fire."""
 
     def __init__(self) -> None:
         self.timers = Timers()
@@ -26,32 +26,32 @@ class Noted:
 
 
 def test_timers_fire_by_time_and_then_in_the_order_they_were_set() -> None:
-    noted = Noted()
+    recorder = Recorder()
     for key, at in [("c", 5), ("a", 3), ("d", 5), ("b", 3), ("late", 6)]:
-        noted.set(key, at)
-    assert noted.timers.next == 3
-    assert noted.due(5) == ["a", "b", "c", "d"]
-    assert noted.timers.next == 6
-    assert noted.due(5) == []
+        recorder.set(key, at)
+    assert recorder.timers.next == 3
+    assert recorder.due(5) == ["a", "b", "c", "d"]
+    assert recorder.timers.next == 6
+    assert recorder.due(5) == []
 
 
-def test_setting_again_moves_and_stopping_forgets() -> None:
-    noted = Noted()
-    noted.set("moved", 1)
-    noted.set("moved", 9)
-    noted.set("stopped", 2)
-    noted.timers.stop("stopped")
-    noted.timers.stop("never set")
-    assert noted.timers.next == 9
-    assert "moved" in noted.timers
-    assert "stopped" not in noted.timers
-    assert noted.due(8) == []
-    assert noted.due(9) == ["moved"]
-    assert "moved" not in noted.timers
-    assert noted.timers.next is None
+def test_timer_can_be_rescheduled_and_stopped() -> None:
+    recorder = Recorder()
+    recorder.set("moved", 1)
+    recorder.set("moved", 9)
+    recorder.set("stopped", 2)
+    recorder.timers.stop("stopped")
+    recorder.timers.stop("never set")
+    assert recorder.timers.next == 9
+    assert "moved" in recorder.timers
+    assert "stopped" not in recorder.timers
+    assert recorder.due(8) == []
+    assert recorder.due(9) == ["moved"]
+    assert "moved" not in recorder.timers
+    assert recorder.timers.next is None
 
 
-def test_an_action_may_set_another_for_now_and_stop_one_that_is_due() -> None:
+def test_callback_can_set_and_stop_due_timers() -> None:
     timers, log = Timers(), list[str]()
 
     def first(now: int) -> None:
@@ -66,7 +66,7 @@ def test_an_action_may_set_another_for_now_and_stop_one_that_is_due() -> None:
     assert log == ["first", "third"]
 
 
-def test_a_timer_moved_over_and_over_costs_bounded_memory() -> None:
+def test_repeated_rescheduling_uses_bounded_memory() -> None:
     timers = Timers()
     for at in range(10_000):
         timers.set("one", at, lambda _: None)
@@ -74,28 +74,28 @@ def test_a_timer_moved_over_and_over_costs_bounded_memory() -> None:
     assert timers.next == 9_999
 
 
-def test_clear_forgets_everything() -> None:
-    noted = Noted()
-    noted.set("a", 1)
-    noted.timers.clear()
-    assert noted.timers.next is None
-    assert noted.due(10) == []
+def test_clear_removes_all_timers() -> None:
+    recorder = Recorder()
+    recorder.set("a", 1)
+    recorder.timers.clear()
+    assert recorder.timers.next is None
+    assert recorder.due(10) == []
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.integers(0, 20) | st.none()), max_size=60))
-def test_it_agrees_with_a_plain_dictionary(steps: list[tuple[str, int | None]]) -> None:
-    noted, plain = Noted(), dict[str, int]()
+def test_timers_match_a_dictionary_model(steps: list[tuple[str, int | None]]) -> None:
+    recorder, model = Recorder(), dict[str, int]()
     for key, at in steps:
         if at is None:
-            noted.timers.stop(key)
-            plain.pop(key, None)
+            recorder.timers.stop(key)
+            model.pop(key, None)
         else:
-            noted.set(key, at)
-            plain[key] = at
-        assert noted.timers.next == min(plain.values(), default=None)
-    due = noted.due(10)
-    assert sorted(due) == sorted(key for key, at in plain.items() if at <= 10)
-    assert [plain[key] for key in due] == sorted(plain[key] for key in due)
+            recorder.set(key, at)
+            model[key] = at
+        assert recorder.timers.next == min(model.values(), default=None)
+    due = recorder.due(10)
+    assert sorted(due) == sorted(key for key, at in model.items() if at <= 10)
+    assert [model[key] for key in due] == sorted(model[key] for key in due)
 
 
 def test_equal_keys_in_different_scopes_are_different_timers() -> None:

@@ -1,13 +1,13 @@
-"""Small conversations, written out: what peers really send, line by line, to be read in review.
+"""Readable transcripts of the datagrams that peers exchange in small scenarios.
 
-A line is one datagram: who to whom, and its messages. `#1` is the first probe (with what repeats
-its number), a claim is written `name state incarnation`, with `by` before its accuser, and `'` for
-each boot after the first. A line ends with `lost` when it does not arrive. Where nothing is said of
-them, members are quiet: the news of how they met has gone round. What rides along about distances
-is left out.
+Each line is one datagram, with its sender, recipient and messages. Sequence numbers are renumbered
+from `#1`. A claim is written as `name state incarnation`, followed by `by` and the accuser if there
+is one, and the name gets a `'` for each restart. A line ends with `lost` if the datagram is
+dropped. Coordinates are omitted. Unless a test starts its own members, they have already converged
+and have no pending gossip.
 
-A change of the protocol shows here as another conversation. When it is meant, the new one is what
-`pytest` prints.
+A protocol change shows up here as a different transcript. If the change is intended, copy the new
+transcript from the output of `pytest`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.gossip.conversation import WALL, Conversation, where
 
 
 class Transcript(Conversation):
-    """A conversation that is written down, from `begin` on."""
+    """A network that records a line for each datagram."""
 
     def __init__(self, *names: str, seed: int = 1) -> None:
         super().__init__(seed=seed)
@@ -38,16 +38,17 @@ class Transcript(Conversation):
         self._epochs: dict[str, list[int]] = {}
         self.lines: list[str] = []
         for name in names:
-            self.enter(name, join=[where(names[0])] if name != names[0] else [])
+            self.start(name, join=[where(names[0])] if name != names[0] else [])
         if names:
             self.until(self.settled, 30)
-            self.run(20.0)  # until nobody has news any more
+            # Let all gossip die down.
+            self.run(20.0)
             self.begin()
 
-    def enter(
+    def start(
         self, name: str, *, join: list[Address] | None = None, at: str = "", clock: int = 0
     ) -> Peer:
-        """A peer starts from its disk; at the address of another name, it has another disk, too."""
+        """Start a peer from its disk, or with an empty disk at the address of the name `at`."""
         address = where(at or name)
         self._names[address] = at or name
         disk = {} if at else self.disks.setdefault(name, {})
@@ -56,63 +57,64 @@ class Transcript(Conversation):
         )
 
     def begin(self) -> None:
-        """Write down what follows, and nothing of what was before."""
+        """Discard the lines recorded so far."""
         self.lines = []
         self._numbers = {}
 
-    def tells(self, *expected: str) -> None:
-        """This was said, and nothing else; then begin anew."""
+    def assert_lines(self, *expected: str) -> None:
+        """Assert that exactly `expected` was recorded, and clear the lines."""
         found, self.lines = self.lines, []
         assert found == list(expected), "\n".join(f'        "{line}",' for line in found)
 
     def _carry(self, transmit: Transmit, source: Address) -> None:
         messages = self.wiretap.open(transmit.datagram).messages
-        said = [self._words(m) for m in messages if not isinstance(m, Position)]
+        formatted = [self._format_message(m) for m in messages if not isinstance(m, Position)]
         ends = [self._names.get(at, "nobody") for at in (source, transmit.destination)]
         lost = ", lost" if self.blocked(source, transmit.destination) else ""
-        self.lines.append(f"{ends[0]} -> {ends[1]}  {' + '.join(said)}{lost}")
+        self.lines.append(f"{ends[0]} -> {ends[1]}  {' + '.join(formatted)}{lost}")
         super()._carry(transmit, source)
 
-    def _words(self, message: Message) -> str:
+    def _format_message(self, message: Message) -> str:
         kind = type(message).__name__
         match message:
             case Probe(sequence=number, target=target):
-                return f"{kind} {self._number(number)} of {target}"
+                return f"{kind} {self._format_sequence(number)} of {target}"
             case ProbeRequest(sequence=number, target=target, epoch=epoch):
-                return f"{kind} {self._number(number)} of {target}{self._boot(target, epoch)}"
+                primes = self._format_epoch(target, epoch)
+                return f"{kind} {self._format_sequence(number)} of {target}{primes}"
             case Ack(sequence=number):
-                return f"{kind} {self._number(number)}"
+                return f"{kind} {self._format_sequence(number)}"
             case Nack(sequence=number, refused=refused):
-                return f"{kind} {self._number(number)}{' refused' if refused else ''}"
+                return f"{kind} {self._format_sequence(number)}{' refused' if refused else ''}"
             case Join(claim=claim):
-                return f"{kind} {self._claim(claim)}"
+                return f"{kind} {self._format_claim(claim)}"
             case Claims(claims=claims) | Table(claims=claims):
-                return f"{kind} ({', '.join(sorted(map(self._claim, claims)))})"
+                return f"{kind} ({', '.join(sorted(map(self._format_claim, claims)))})"
         return kind
 
-    def _number(self, sequence: int) -> str:
+    def _format_sequence(self, sequence: int) -> str:
         return self._numbers.setdefault(sequence, f"#{len(self._numbers) + 1}")
 
-    def _claim(self, claim: Claim) -> str:
-        boot = self._boot(claim.name, claim.epoch)
+    def _format_claim(self, claim: Claim) -> str:
+        primes = self._format_epoch(claim.name, claim.epoch)
         by = f" by {claim.accuser}" if claim.accuser else ""
-        return f"{claim.name}{boot} {claim.state.name.lower()} {claim.incarnation}{by}"
+        return f"{claim.name}{primes} {claim.state.name.lower()} {claim.incarnation}{by}"
 
-    def _boot(self, name: str, epoch: int) -> str:
+    def _format_epoch(self, name: str, epoch: int) -> str:
         epochs = self._epochs.setdefault(name, [])
         if epoch not in epochs:
             epochs.append(epoch)
         return "'" * epochs.index(epoch)
 
 
-def test_two_meet() -> None:
-    """Whoever is called by a stranger calls back, and tells whom he knows."""
-    talk = Transcript()
-    talk.enter("a")
-    talk.begin()
-    talk.enter("b", join=[where("a")])
-    talk.run(0.1)
-    talk.tells(
+def test_join() -> None:
+    """The seed introduces itself, and sends its table once the join is repeated in a session."""
+    net = Transcript()
+    net.start("a")
+    net.begin()
+    net.start("b", join=[where("a")])
+    net.run(0.1)
+    net.assert_lines(
         "b -> a  Join b alive 0",
         "a -> b  Claims (a alive 0) + Table ()",
         "b -> a  Join b alive 0 + Claims (a alive 0)",
@@ -122,10 +124,10 @@ def test_two_meet() -> None:
     )
 
 
-def test_an_interval_in_which_nothing_happens() -> None:
-    talk = Transcript("a", "b")
-    talk.run(1.0)
-    talk.tells(
+def test_idle_probe_interval() -> None:
+    net = Transcript("a", "b")
+    net.run(1.0)
+    net.assert_lines(
         "a -> b  Probe #1 of b",
         "b -> a  Ack #1",
         "b -> a  Probe #2 of a",
@@ -133,15 +135,15 @@ def test_an_interval_in_which_nothing_happens() -> None:
     )
 
 
-def test_an_indirect_probe() -> None:
-    """Between a and b nothing passes: a asks once more itself, and has c ask."""
-    talk = Transcript("a", "b", "c")
+def test_indirect_probe() -> None:
+    """The link between a and b is down, so a retries directly and also probes through c."""
+    net = Transcript("a", "b", "c")
     pair = {where("a"), where("b")}
-    talk.blocked = lambda one, other: {one, other} == pair
-    talk.run(1.7)
-    begin = talk.lines.index("a -> b  Probe #3 of b, lost")
-    talk.lines = talk.lines[begin : begin + 6]
-    talk.tells(
+    net.blocked = lambda one, other: {one, other} == pair
+    net.run(1.7)
+    begin = net.lines.index("a -> b  Probe #3 of b, lost")
+    net.lines = net.lines[begin : begin + 6]
+    net.assert_lines(
         "a -> b  Probe #3 of b, lost",
         "a -> b  Claims (a alive 0) + Probe #4 of b, lost",
         "a -> c  ProbeRequest #3 of b",
@@ -151,14 +153,15 @@ def test_an_indirect_probe() -> None:
     )
 
 
-def test_a_suspicion_and_the_verdict() -> None:
-    """The host of c is gone. Nobody answers b, nor a, who says so; with two accusers, which are all
-    that there can be, the time to refute is the least.
+def test_suspicion_and_failure() -> None:
+    """The host of c is gone, so b's probe times out and the relay a sends a nack.
+
+    Two accusers are the most possible here, so the minimum suspicion timeout applies.
     """
-    talk = Transcript("a", "b", "c", seed=64)
-    talk.kill("c")
-    talk.until(lambda: len(talk.told("MemberSuspected", "c")) > 0, 3)
-    talk.tells(
+    net = Transcript("a", "b", "c", seed=64)
+    net.kill("c")
+    net.until(lambda: len(net.told("MemberSuspected", "c")) > 0, 3)
+    net.assert_lines(
         "a -> b  Probe #1 of b",
         "b -> a  Ack #1",
         "b -> c  Probe #2 of c",
@@ -173,41 +176,41 @@ def test_a_suspicion_and_the_verdict() -> None:
         "a -> c  Claims (c suspect 0 by a, c suspect 0 by b)",
         "a -> b  Claims (c suspect 0 by a, c suspect 0 by b)",
     )
-    talk.until(lambda: len(talk.told("MemberFailed", "c")) == 2, 5)
-    talk.lines = [line for line in talk.lines if "failed" in line]
-    talk.tells(
+    net.until(lambda: len(net.told("MemberFailed", "c")) == 2, 5)
+    net.lines = [line for line in net.lines if "failed" in line]
+    net.assert_lines(
         "b -> a  Claims (c failed 0 by b, c suspect 0 by a, c suspect 0 by b)",
         "a -> b  Claims (c failed 0 by a, c suspect 0 by a, c suspect 0 by b)",
     )
 
 
-def test_a_refutation() -> None:
-    """Nobody heard of c for a while. It is told what is said of it, and says that it is there."""
-    talk = Transcript("a", "b", "c", seed=3)
-    talk.cut(["c"], ["a", "b"])
-    talk.until(lambda: len(talk.told("MemberSuspected", "c")) == 2, 5)
-    talk.heal()
-    talk.begin()
-    talk.run(0.02)
-    talk.tells(
+def test_refutation() -> None:
+    """After a short partition, c receives the suspicion and refutes it."""
+    net = Transcript("a", "b", "c", seed=3)
+    net.cut(["c"], ["a", "b"])
+    net.until(lambda: len(net.told("MemberSuspected", "c")) == 2, 5)
+    net.heal()
+    net.begin()
+    net.run(0.02)
+    net.assert_lines(
         "b -> c  Claims (b alive 0) + Claims (c suspect 0 by a, c suspect 0 by b)",
         "a -> c  Claims (c suspect 0 by a, c suspect 0 by b)",
         "a -> b  Claims (c suspect 0 by a, c suspect 0 by b)",
         "c -> b  Claims (c alive 1)",
         "c -> a  Claims (c alive 1) + Claims (c alive 1)",
     )
-    talk.run(0.03)
-    assert len(talk.told("MemberRecovered", "c")) == 2
-    assert talk.told("MemberFailed") == []
+    net.run(0.03)
+    assert len(net.told("MemberRecovered", "c")) == 2
+    assert net.told("MemberFailed") == []
 
 
-def test_a_leave() -> None:
-    """It tells all itself, and is gone when they have answered; meanwhile they tell each other."""
-    talk = Transcript("a", "b", "c")
-    talk.leave(talk.peers["c"])
-    talk.run(0.01)
-    assert talk.peers["c"].phase == "left"
-    talk.tells(
+def test_leave() -> None:
+    """The leaving member notifies all members and stops after their acks, while they gossip it."""
+    net = Transcript("a", "b", "c")
+    net.leave(net.peers["c"])
+    net.run(0.01)
+    assert net.peers["c"].phase == "left"
+    net.assert_lines(
         "c -> a  Claims (c left 0) + Probe #1 of a + Claims (c left 0)",
         "c -> b  Claims (c left 0) + Probe #2 of b + Claims (c left 0)",
         "c -> b  Claims (c left 0)",
@@ -219,13 +222,13 @@ def test_a_leave() -> None:
     )
 
 
-def test_a_restart() -> None:
-    """The new boot has the key of the old one, from its disk: it is believed at once."""
-    talk = Transcript("a", "b", seed=2)
-    talk.kill("b")
-    talk.enter("b", join=[where("a")], clock=5)
-    talk.run(0.1)
-    talk.tells(
+def test_restart() -> None:
+    """The new process has the same identity key, so its claim is accepted immediately."""
+    net = Transcript("a", "b", seed=2)
+    net.kill("b")
+    net.start("b", join=[where("a")], clock=5)
+    net.run(0.1)
+    net.assert_lines(
         "b -> a  Join b' alive 0",
         "a -> b  Claims (a alive 0) + Table ()",
         "b -> a  Join b' alive 0 + Claims (a alive 0)",
@@ -238,17 +241,18 @@ def test_a_restart() -> None:
         "a -> b  Ack #1 + Claims (b' alive 0)",
         "a -> b  Claims (b' alive 0)",
     )
-    assert talk.told("MemberFailed") == []
+    assert net.told("MemberFailed") == []
 
 
-def test_two_of_one_name() -> None:
-    """Another process calls itself b, at the address of z. The first one is asked whether it is
-    there, and told of the other; it answers, and keeps the name. Both count it.
+def test_name_conflict() -> None:
+    """A second process joins as b from the address of z.
+
+    The seed probes the original b and notifies both of the conflict. The original keeps the name.
     """
-    talk = Transcript("a", "b", seed=3)
-    talk.enter("b", at="z", join=[where("a")], clock=5)
-    talk.run(0.1)
-    talk.tells(
+    net = Transcript("a", "b", seed=3)
+    net.start("b", at="z", join=[where("a")], clock=5)
+    net.run(0.1)
+    net.assert_lines(
         "z -> a  Join b' alive 0",
         "a -> z  Claims (a alive 0) + Table ()",
         "z -> a  Join b' alive 0 + Claims (a alive 0)",

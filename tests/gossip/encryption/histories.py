@@ -1,7 +1,7 @@
-"""Random histories of secrets, thieves and repeated datagrams, played by real peers.
+"""Randomized scenarios with secret rotation, compromised members and replayed datagrams.
 
-A history is a conversation of honest members and thieves on a network with losses. Somebody records
-all datagrams, and repeats one after the other, also with other numbers, at any honest member.
+A history runs honest and compromised peers on a lossy network. An attacker records every datagram
+and continuously replays them to honest members, sometimes with a modified sequence number.
 """
 
 from __future__ import annotations
@@ -17,40 +17,40 @@ from coterie.gossip.wire.envelope import CALL, decode_notice
 from coterie.sim.invariants.replays import state_of
 from tests.gossip.conversation import Conversation, where
 
-REPEATED_EACH_SECOND = 10
+REPLAYS_PER_SECOND = 10
 
 
 def secret(name: str) -> bytes:
-    """The secret that a text stands for."""
+    """Pad `name` to a 32-byte secret."""
     return name.encode().ljust(32, b".")
 
 
 class History(Conversation):
-    """A conversation in which somebody repeats what others said."""
+    """A network on which an attacker replays datagrams."""
 
     def __init__(self, seed: int, names: Collection[str]) -> None:
         super().__init__(seed=seed)
         self.random = Random(f"history {seed}")
         self.recorded: list[tuple[bytes, Address, Address]] = []
-        self.counted: set[bytes] = set()
-        """The datagrams of pairs that counted at their receiver."""
+        self.accepted: set[bytes] = set()
+        """The datagrams that their recipient has accepted."""
         self.nonces: dict[bytes, bytes] = {}
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
         for name in names:
             self.peer(name, join=[where("m0")] if name != "m0" else (), recovered={})
         self.until(self.settled, 30)
         self.loss = 0.1
 
-    # Time, and the one who repeats.
+    # Time and replays.
 
-    def go_on(self, seconds: float, honest: Collection[str]) -> None:
-        """Let time pass, while datagrams are repeated to honest members."""
-        for _ in range(round(seconds * REPEATED_EACH_SECOND)):
-            self.run(1 / REPEATED_EACH_SECOND)
-            self.repeat(honest)
+    def run_with_replays(self, seconds: float, honest: Collection[str]) -> None:
+        """Advance time while replaying datagrams to the `honest` members."""
+        for _ in range(round(seconds * REPLAYS_PER_SECOND)):
+            self.run(1 / REPLAYS_PER_SECOND)
+            self.replay(honest)
 
-    def repeat(self, honest: Collection[str]) -> None:
-        """Repeat a datagram at its receiver or another member, or one with another number."""
+    def replay(self, honest: Collection[str]) -> None:
+        """Replay a random datagram to its recipient or another member, possibly renumbered."""
         datagram, source, to = self.random.choice(self.recorded)
         forged = datagram[:1] != CALL and self.random.random() < 0.2
         if forged:
@@ -58,10 +58,11 @@ class History(Conversation):
         peer = self.peers[self.random.choice([*honest])]
         if self.random.random() < 0.6:
             peer = next((p for p in self.peers.values() if p.address == to), peer)
-        is_late = peer.address == to and datagram not in self.counted and datagram[:1] != CALL
+        is_late = peer.address == to and datagram not in self.accepted and datagram[:1] != CALL
         if peer.name not in honest or (is_late and not forged):
             return
-        peer.receive(b"", source, self.now)  # what was waiting is done before
+        # Flush deferred work first, so that it is not attributed to the replay.
+        peer.receive(b"", source, self.now)
         self._perform(peer)
         before = state_of(peer)
         peer.receive(datagram, source, self.now)
@@ -69,17 +70,17 @@ class History(Conversation):
         after = state_of(peer)
         changed = [name for name in after if after[name] != before[name]]
         if changed:
-            self.wrong.append(f"a repeated datagram changed {changed}")
+            self.violations.append(f"a replay changed {changed}")
         if sum(map(len, sent)) > (len(datagram) if datagram[:1] == CALL else 0):
-            self.wrong.append("a repeated datagram was answered with more")
+            self.violations.append("a replay was amplified")
         self._perform(peer)
 
     def give(self, peer: Peer, datagram: bytes, source: Address) -> None:
-        """A datagram arrives, now."""
+        """Deliver `datagram`, and record whether the peer accepted it."""
         dropped = peer._drops.total()
         peer.receive(datagram, source, self.now)
         if peer._drops.total() == dropped:
-            self.counted.add(datagram)
+            self.accepted.add(datagram)
         self._perform(peer)
 
     def _carry(self, transmit: Transmit, source: Address) -> None:
@@ -87,30 +88,30 @@ class History(Conversation):
         if decode_notice(datagram) is None:
             self.recorded.append((datagram, source, transmit.destination))
             if self.nonces.setdefault(datagram[1:25], datagram) != datagram:
-                self.wrong.append("a nonce was used twice")
+                self.violations.append("a nonce was used twice")
         super()._carry(transmit, source)
 
-    # What happens.
+    # Actions.
 
     def restart(self, name: str, *join: str) -> None:
-        """A new process on the same disk, with the first secret in its settings."""
+        """Restart a peer from its disk, still configured with the initial secret."""
         self.kill(name)
         self.peer(name, join=[*map(where, join)], recovered=dict(self.disks[name]))
 
     def add(self, name: str, new: str) -> None:
-        """An operator adds a secret at this member."""
+        """Add the secret `new` on the member `name`."""
         peer = self.peers[name]
         peer.keys.add(secret(new), self.now)
         self._perform(peer)
 
-    def expel(self, name: str, new: str, *thieves: str) -> None:
-        """An operator expels members at this one."""
+    def expel(self, name: str, new: str, *attackers: str) -> None:
+        """Expel `attackers` on the member `name`."""
         peer = self.peers[name]
-        peer.keys.expel(thieves, secret(new), self.now)
+        peer.keys.expel(attackers, secret(new), self.now)
         self._perform(peer)
 
     def forge_keys(self, name: str, new: str, version: int, gone: Collection[str]) -> None:
-        """A thief makes a keyring of its own."""
+        """Make the compromised member `name` issue a keyring that expels `gone`."""
         peer = self.peers[name]
         stay = {member_id(p._membership.me.key) for p in self.peers.values() if p.name not in gone}
         out = {
@@ -123,105 +124,114 @@ class History(Conversation):
         peer.keys._spread(self.now)
         self._perform(peer)
 
-    def say(self, name: str, honest: Collection[str], limit: float = 20.0) -> None:
-        """What a member says reaches all honest ones once."""
+    def check_broadcast(self, name: str, honest: Collection[str], limit: float = 20.0) -> None:
+        """Check that a broadcast from `name` reaches every honest member exactly once."""
         text = f"{name} at {self.now}"
         self.peers[name].broadcast("said", text, self.now)
         self._perform(self.peers[name])
-        self.go_on(limit, honest)
+        self.run_with_replays(limit, honest)
         for other in honest:
             if other != name and self.received(other, "said").count((name, text)) != 1:
-                self.wrong.append(f"{other} did not hear {name} once")
+                self.violations.append(
+                    f"{other} did not receive the event from {name} exactly once"
+                )
 
-    # What has to hold at the end.
+    # Final checks.
 
-    def look(self, honest: Collection[str], thieves: Collection[str], new: str) -> None:
-        """Check that honest members are together, and thieves are out."""
+    def check_outcome(self, honest: Collection[str], attackers: Collection[str], new: str) -> None:
+        """Check that the honest members have converged and the attackers are excluded."""
         key = secret(new)
         for name in honest:
             peer, view = self.peers[name], self.views()[name]
             if key not in peer.keys.ring.secrets:
-                self.wrong.append(f"{name} does not have the new secret")
-            if lacks := [other for other in honest if view.get(other) != "alive"]:
-                self.wrong.append(f"{name} was locked out by, or does not see, {lacks}")
-            if found := [t for t in thieves if view.get(t) in ("alive", "suspect")]:
-                self.wrong.append(f"{name} lists {found}")
-        if any(key in self.peers[thief].keys.ring.secrets for thief in thieves):
-            self.wrong.append("a thief has the new secret")
+                self.violations.append(f"{name} does not have the new secret")
+            if missing := [other for other in honest if view.get(other) != "alive"]:
+                self.violations.append(f"{name} was locked out by, or does not see, {missing}")
+            if found := [t for t in attackers if view.get(t) in ("alive", "suspect")]:
+                self.violations.append(f"{name} lists {found}")
+        if any(key in self.peers[attacker].keys.ring.secrets for attacker in attackers):
+            self.violations.append("an attacker has the new secret")
         if len({self.peers[name].keys.ring for name in honest}) > 1:
-            self.wrong.append("the keyrings do not become one")
+            self.violations.append("the keyrings did not converge")
 
 
-def one_thief(seed: int) -> list[str]:
-    """m0 goes on from a snapshot. m3 is cut off with the thief m4, and restarts there with the
-    first secret, while m0 throws the thief out. The thief brings in another process of its own, w.
-    In every other history it also changes the secrets there, and expels m1, or all of the other
-    side: only then m3 is lost, until its settings have the new secret.
+def expel_during_partition(seed: int) -> list[str]:
+    """Expel the compromised m4 while it is partitioned with the honest m3. Return the violations.
+
+    The attacker adds its own process, w. With an even seed, m3 restarts with the initial secret
+    during the partition. With an odd seed, the attacker issues a keyring that expels m1 or the
+    whole other side. Only in that last case is m3 lost until it is configured with the new secret.
+    Finally, m0 is restored from a snapshot.
     """
     honest = ["m0", "m1", "m2", "m3"]
-    talk = History(seed, [*honest, "m4"])
-    talk.go_on(5, honest)
-    talk.cut(["m0", "m1", "m2"], ["m3", "m4", "w"])
-    talk.peer("w", join=[where("m4")], recovered={})
-    talk.go_on(5, honest)
+    net = History(seed, [*honest, "m4"])
+    net.run_with_replays(5, honest)
+    net.cut(["m0", "m1", "m2"], ["m3", "m4", "w"])
+    net.peer("w", join=[where("m4")], recovered={})
+    net.run_with_replays(5, honest)
     if seed % 2 == 0:
-        talk.restart("m3", "m4", "m0")
-        talk.go_on(3, honest)
-    talk.expel("m0", "second", "m4")
+        net.restart("m3", "m4", "m0")
+        net.run_with_replays(3, honest)
+    net.expel("m0", "second", "m4")
     if seed % 2:
         gone = ["m0", "m1", "m2"] if seed % 4 == 1 else ["m1"]
-        talk.forge_keys("m4", "third", 5, gone)
-    talk.go_on(10, honest)
-    talk.heal()
-    talk.go_on(10, honest)
-    talk.restart("m1", "m0")
-    talk.go_on(10, honest)
-    pairs = talk.peers["m0"]._channel.pairs._pairs.values()
-    for pair in pairs:
-        pair.sent += 5000
-    talk.go_on(5, honest)
-    for pair in pairs:  # its machine goes on from a snapshot of before
-        pair.sent = max(0, pair.sent - 5020)
+        net.forge_keys("m4", "third", 5, gone)
+    net.run_with_replays(10, honest)
+    net.heal()
+    net.run_with_replays(10, honest)
+    net.restart("m1", "m0")
+    net.run_with_replays(10, honest)
+    sessions = net.peers["m0"]._channel.pairs._pairs.values()
+    for session in sessions:
+        session.sent += 5000
+    net.run_with_replays(5, honest)
+    # Simulate a snapshot restore by rewinding the sequence numbers.
+    for session in sessions:
+        session.sent = max(0, session.sent - 5020)
     stay = honest[:3] if seed % 4 == 1 else honest
-    talk.go_on(60, honest)
-    talk.say("m0", stay)
-    talk.look(stay, ["m4", "w"], "second")
-    return talk.wrong
+    net.run_with_replays(60, honest)
+    net.check_broadcast("m0", stay)
+    net.check_outcome(stay, ["m4", "w"], "second")
+    return net.violations
 
 
-def two_operators(seed: int) -> list[str]:
-    """m3 is cut off with the thief m4 and its other process w; m5 is on the side of m0. What is
-    done there, and here:
+def concurrent_keyring_changes(seed: int) -> list[str]:
+    """Change the keyring on both sides of a partition. Return the violations.
 
-    0  m0 expels m4; m3, which has not heard of it, adds two secrets    2  both expel m4, m3 also w
-    1  m0 expels m4; m3 expels m5                                      3  both add a secret
+    m3 is partitioned with the compromised m4 and its second process, w. m5 is on m0's side. The
+    scenario depends on `seed % 4`:
+
+    0. m0 expels m4, while m3 adds two secrets.
+    1. m0 expels m4, while m3 expels m5.
+    2. Both expel m4, and m3 also expels w.
+    3. Both add a secret.
     """
     kind = seed % 4
     honest = ["m0", "m1", "m2", "m3", *(["m5"] if kind != 1 else [])]
-    talk = History(seed, ["m0", "m1", "m2", "m3", "m4", "m5"])
-    talk.cut(["m0", "m1", "m2", "m5"], ["m3", "m4", "w"])
-    talk.peer("w", join=[where("m4")], recovered={})
-    talk.go_on(10, honest)
+    net = History(seed, ["m0", "m1", "m2", "m3", "m4", "m5"])
+    net.cut(["m0", "m1", "m2", "m5"], ["m3", "m4", "w"])
+    net.peer("w", join=[where("m4")], recovered={})
+    net.run_with_replays(10, honest)
     if kind == 3:
-        talk.add("m0", "second")
+        net.add("m0", "second")
     else:
-        talk.expel("m0", "second", "m4")
+        net.expel("m0", "second", "m4")
     if kind in (0, 3):
-        talk.add("m3", "third")
+        net.add("m3", "third")
     else:
-        talk.expel("m3", "third", *(["m5"] if kind == 1 else ["m4", "w"]))
-    talk.go_on(2, honest)
+        net.expel("m3", "third", *(["m5"] if kind == 1 else ["m4", "w"]))
+    net.run_with_replays(2, honest)
     if kind == 0:
-        talk.add("m3", "fourth")
-    talk.go_on(10, honest)
-    talk.heal()
-    talk.go_on(10, honest)
-    talk.restart("m1", "m0")
-    talk.go_on(60, honest)
-    if len({talk.peers[name].keys.ring for name in honest}) > 1:
-        talk.wrong.append("the keyrings do not become one")
-    talk.add("m2", "last")
-    talk.go_on(10, honest)
-    out = [name for name in talk.peers if name not in honest] if kind != 3 else []
-    talk.look([*talk.peers] if kind == 3 else honest, out, "last")
-    return talk.wrong
+        net.add("m3", "fourth")
+    net.run_with_replays(10, honest)
+    net.heal()
+    net.run_with_replays(10, honest)
+    net.restart("m1", "m0")
+    net.run_with_replays(60, honest)
+    if len({net.peers[name].keys.ring for name in honest}) > 1:
+        net.violations.append("the keyrings did not converge")
+    net.add("m2", "last")
+    net.run_with_replays(10, honest)
+    out = [name for name in net.peers if name not in honest] if kind != 3 else []
+    net.check_outcome([*net.peers] if kind == 3 else honest, out, "last")
+    return net.violations

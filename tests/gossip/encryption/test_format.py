@@ -1,4 +1,4 @@
-"""The format of what two members say, and what becomes of repeated and altered datagrams."""
+"""The format of session datagrams, and the handling of replayed and modified datagrams."""
 
 import json
 from pathlib import Path
@@ -27,31 +27,31 @@ def hexadecimal(name):
     return bytes.fromhex(KNOWN[name])
 
 
-def pairs(seed):
+def session_table(seed):
     return Pairs(Random(seed).randbytes)
 
 
-def opened(receiver, datagram, key=KEY):
-    plain, pair, number = receiver.open(datagram, lambda: [key])
-    receiver.take(pair, number)
+def decrypt(receiver, datagram, key=KEY):
+    plain, session, number = receiver.open(datagram, lambda: [key])
+    receiver.take(session, number)
     return plain
 
 
-def verdict(receiver, datagram, key=KEY):
+def drop_reason(receiver, datagram, key=KEY):
     with pytest.raises(Dropped) as dropped:
-        opened(receiver, datagram, key)
+        decrypt(receiver, datagram, key)
     return dropped.value.reason
 
 
 @pytest.fixture
-def met():
-    """Two members that know each other, and the pair as the first of them has it."""
-    one, other = pairs(1), pairs(2)
-    pair = one.to(other.public)
-    one.open_to(pair)
-    opened(other, one.seal(pair, b"hello", KEY))
-    opened(one, other.seal(other.to(one.public), b"hello", KEY))
-    return one, other, pair
+def established():
+    """Return two session tables that have exchanged datagrams, and the session in the first."""
+    alice, bob = session_table(1), session_table(2)
+    session = alice.to(bob.public)
+    alice.open_to(session)
+    decrypt(bob, alice.seal(session, b"hello", KEY))
+    decrypt(alice, bob.seal(bob.to(alice.public), b"hello", KEY))
+    return alice, bob, session
 
 
 @pytest.mark.parametrize("known", KNOWN["datagrams"], ids=["introduction", "pair"])
@@ -60,105 +60,106 @@ def test_known_answers(known):
     draws = [hexadecimal(names[0]), bytes.fromhex(known["salt"])]
     sender = Pairs(lambda _: draws.pop(0))
     receiver = Pairs(lambda _: hexadecimal(names[1]))
-    pair = sender.to(receiver.public)
+    session = sender.to(receiver.public)
     expected = KNOWN[f"{names[0]} to {names[1]}"]
-    assert (pair.key.hex(), pair.hint.hex()) == (expected["key"], expected["hint"])
-    pair.sent, pair.answered = known["number"] - 1, not known["introduction"]
+    assert (session.key.hex(), session.hint.hex()) == (expected["key"], expected["hint"])
+    session.sent, session.answered = known["number"] - 1, not known["introduction"]
     key = call_key(hexadecimal("secret"))
     assert key == hexadecimal("key of the secret")
-    datagram = sender.seal(pair, bytes.fromhex(known["plain"]), key)
+    datagram = sender.seal(session, bytes.fromhex(known["plain"]), key)
     assert datagram.hex() == known["datagram"]
     receiver.open_to(receiver.to(sender.public))
-    assert opened(receiver, datagram, key).hex() == known["plain"]
+    assert decrypt(receiver, datagram, key).hex() == known["plain"]
 
 
 @given(st.binary(min_size=1, max_size=MAX_PLAIN - INTRODUCED_BYTES))
-def test_whatever_is_said_arrives(plain):
-    one, other = pairs(1), pairs(2)
-    datagram = one.seal(one.to(other.public), plain, KEY)
+def test_any_plaintext_round_trips(plain):
+    alice, bob = session_table(1), session_table(2)
+    datagram = alice.seal(alice.to(bob.public), plain, KEY)
     assert len(datagram) <= MAX_DATAGRAM
-    assert opened(other, datagram) == plain
+    assert decrypt(bob, datagram) == plain
 
 
-def test_a_sender_introduces_itself_until_it_is_answered(met):
-    one, other, pair = met
-    assert one.seal(pair, b"", KEY)[:1] == PAIR
-    stranger = pairs(3)
-    assert stranger.seal(stranger.to(other.public), b"", KEY)[:1] == INTRODUCTION
+def test_sender_uses_introductions_until_it_gets_a_response(established):
+    alice, bob, session = established
+    assert alice.seal(session, b"", KEY)[:1] == PAIR
+    newcomer = session_table(3)
+    assert newcomer.seal(newcomer.to(bob.public), b"", KEY)[:1] == INTRODUCTION
 
 
 @given(st.permutations(range(8)))
-def test_each_datagram_counts_once_in_any_order(order):
-    one, other = pairs(1), pairs(2)
-    said = [one.seal(one.to(other.public), b"%d" % number, KEY) for number in range(8)]
+def test_datagrams_are_accepted_once_in_any_order(order):
+    alice, bob = session_table(1), session_table(2)
+    datagrams = [alice.seal(alice.to(bob.public), b"%d" % number, KEY) for number in range(8)]
     for number in order:
-        assert opened(other, said[number]) == b"%d" % number
-        assert verdict(other, said[number]) == "repeated"
+        assert decrypt(bob, datagrams[number]) == b"%d" % number
+        assert drop_reason(bob, datagrams[number]) == "repeated"
 
 
-def test_a_datagram_that_is_very_late_may_have_come_before(met):
-    one, other, pair = met
-    late = one.seal(pair, b"late", KEY)
-    pair.sent += WINDOW
-    assert opened(other, one.seal(pair, b"now", KEY)) == b"now"
-    assert verdict(other, late) == "repeated"
+def test_datagram_behind_the_replay_window_is_dropped(established):
+    alice, bob, session = established
+    late = alice.seal(session, b"late", KEY)
+    session.sent += WINDOW
+    assert decrypt(bob, alice.seal(session, b"now", KEY)) == b"now"
+    assert drop_reason(bob, late) == "repeated"
 
 
-def test_what_is_forged_does_not_use_up_a_number(met):
-    one, other, pair = met
-    datagram = one.seal(pair, b"plain", KEY)
-    assert verdict(other, datagram[:-1] + bytes([datagram[-1] ^ 1])) == "unopened"
-    assert opened(other, datagram) == b"plain"
+def test_forged_datagram_does_not_consume_a_sequence_number(established):
+    alice, bob, session = established
+    datagram = alice.seal(session, b"plain", KEY)
+    assert drop_reason(bob, datagram[:-1] + bytes([datagram[-1] ^ 1])) == "unopened"
+    assert decrypt(bob, datagram) == b"plain"
 
 
 @pytest.mark.parametrize("answered", [True, False])
-def test_every_bit_counts(met, answered):
-    one, other, pair = met
-    pair.answered = answered
-    datagram = one.seal(pair, b"plain", KEY)
-    for place in range(1, len(datagram)):
+def test_any_bit_flip_or_truncation_is_rejected(established, answered):
+    alice, bob, session = established
+    session.answered = answered
+    datagram = alice.seal(session, b"plain", KEY)
+    for offset in range(1, len(datagram)):
         for bit in range(8):
             altered = bytearray(datagram)
-            altered[place] ^= 1 << bit
-            if not answered and HEAD_BYTES <= place < HEAD_BYTES + INTRODUCED_BYTES:
-                continue  # a member that knows the pair does not look at the key again
-            assert verdict(other, bytes(altered)) in ("unopened", "unpaired")
+            altered[offset] ^= 1 << bit
+            if not answered and HEAD_BYTES <= offset < HEAD_BYTES + INTRODUCED_BYTES:
+                # Skip the encrypted public key, which an established session does not depend on.
+                continue
+            assert drop_reason(bob, bytes(altered)) in ("unopened", "unpaired")
     for size in range(1, len(datagram)):
-        assert verdict(other, datagram[:size]) in ("size", "unopened")
+        assert drop_reason(bob, datagram[:size]) in ("size", "unopened")
 
 
-def test_nobody_else_opens_it(met):
-    one, other, pair = met
-    datagram = one.seal(pair, b"plain", KEY)
-    assert verdict(pairs(3), datagram) == "unpaired"
-    assert verdict(one, datagram) == "unpaired"
-    introduction = pairs(4)
-    first = introduction.seal(introduction.to(other.public), b"plain", KEY)
-    assert verdict(pairs(3), first) == "unpaired"
-    assert verdict(other, first, call_key(b"another secret")) == "unopened"
+def test_only_the_intended_recipient_can_decrypt(established):
+    alice, bob, session = established
+    datagram = alice.seal(session, b"plain", KEY)
+    assert drop_reason(session_table(3), datagram) == "unpaired"
+    assert drop_reason(alice, datagram) == "unpaired"
+    introduction = session_table(4)
+    first = introduction.seal(introduction.to(bob.public), b"plain", KEY)
+    assert drop_reason(session_table(3), first) == "unpaired"
+    assert drop_reason(bob, first, call_key(b"another secret")) == "unopened"
 
 
-def test_a_renewed_key_opens_what_is_on_its_way_and_no_more(met):
-    one, other, pair = met
-    said = [one.seal(pair, b"%d" % number, KEY) for number in range(2)]
-    other.renew()
-    assert opened(other, said[0]) == b"0"
-    other.renew()
-    assert verdict(other, said[1]) == "unpaired"
+def test_previous_key_decrypts_until_the_next_rotation(established):
+    alice, bob, session = established
+    datagrams = [alice.seal(session, b"%d" % number, KEY) for number in range(2)]
+    bob.renew()
+    assert decrypt(bob, datagrams[0]) == b"0"
+    bob.renew()
+    assert drop_reason(bob, datagrams[1]) == "unpaired"
 
 
-def test_who_is_shut_out_has_to_introduce_itself_and_repeats_nothing(met):
-    one, other, pair = met
-    before = one.seal(pair, b"before", KEY)
-    pair.answered = False
-    introduction = one.seal(pair, b"introduction", KEY)
-    assert opened(other, introduction) == b"introduction"
-    other.shut_others([])
-    assert verdict(other, before) == "unpaired"
-    assert verdict(other, introduction) == "repeated"
-    assert opened(other, one.seal(pair, b"again", KEY)) == b"again"
+def test_closed_session_requires_an_introduction_and_still_rejects_replays(established):
+    alice, bob, session = established
+    before = alice.seal(session, b"before", KEY)
+    session.answered = False
+    introduction = alice.seal(session, b"introduction", KEY)
+    assert decrypt(bob, introduction) == b"introduction"
+    bob.shut_others([])
+    assert drop_reason(bob, before) == "unpaired"
+    assert drop_reason(bob, introduction) == "repeated"
+    assert decrypt(bob, alice.seal(session, b"again", KEY)) == b"again"
 
 
-def test_a_key_that_agrees_with_everybody_harms_nobody_else():
-    one = pairs(1)
-    assert one.seal(one.to(bytes(32)), b"plain", KEY)
+def test_low_order_public_key_does_not_raise():
+    alice = session_table(1)
+    assert alice.seal(alice.to(bytes(32)), b"plain", KEY)

@@ -1,4 +1,4 @@
-"""The keyring: which of two counts, and what is refused."""
+"""Encoding, validation and merging of keyrings."""
 
 from contextlib import suppress
 from random import Random
@@ -16,18 +16,18 @@ IDS = {name: member_id(identity(name).key) for name in NAMES}
 FIRST = Keyring((b"1" * 32,))
 
 
-def changed(ring, by, *, expels=()):
-    """The next keyring that a member makes."""
+def next_keyring(ring, by, *, expels=()):
+    """Return the successor of `ring`, issued by the member `by`."""
     secret = (b"%d%s" % (ring.version + 1, by.encode())).ljust(32, b".")
     out = frozenset(Expulsion(IDS[name], 1) for name in expels)
     stay = frozenset(IDS.values()) - {expulsion.member for expulsion in ring.out | out}
     secrets = (secret,) if expels else (*ring.secrets[-3:], secret)
-    next_one = Keyring(secrets, ring.version + 1, stay=stay, out=ring.out | out)
-    return next_one.signed(identity(by))
+    unsigned = Keyring(secrets, ring.version + 1, stay=stay, out=ring.out | out)
+    return unsigned.signed(identity(by))
 
 
-def test_it_travels_whole():
-    ring = changed(changed(FIRST, "a"), "b", expels=["c"])
+def test_keyring_round_trips_and_is_signed():
+    ring = next_keyring(next_keyring(FIRST, "a"), "b", expels=["c"])
     assert decode(ring.encode()) == ring
     assert ring.is_genuine
     assert not ring._replace(secrets=(bytes(32),)).is_genuine
@@ -36,38 +36,38 @@ def test_it_travels_whole():
 
 
 @given(st.binary(max_size=300), st.integers(0, 300), st.integers(1, 255))
-def test_other_bytes_are_refused(noise, place, change):
-    ring = changed(FIRST, "a")
+def test_modified_keyring_is_rejected(noise, offset, change):
+    ring = next_keyring(FIRST, "a")
     altered = bytearray(ring.encode())
-    altered[place % len(altered)] ^= change
+    altered[offset % len(altered)] ^= change
     for data in (noise, bytes(altered)):
         with suppress(ValueError):
             other = decode(data)
             assert other == ring or not other.is_genuine
 
 
-def test_expulsions_count_before_versions():
+def test_expulsions_take_precedence_over_versions():
     often = FIRST
     for _ in range(5):
-        often = changed(often, "a")
-    once = changed(FIRST, "b", expels=["c"])
+        often = next_keyring(often, "a")
+    once = next_keyring(FIRST, "b", expels=["c"])
     assert later(often, once, identity("d")) == later(once, often, identity("d")) == once
 
 
-def test_who_was_expelled_makes_no_keyring_that_counts():
-    theirs = changed(FIRST, "c", expels=["a", "b"])
-    ours = changed(FIRST, "a", expels=["c"])
+def test_keyring_from_an_expelled_author_loses():
+    theirs = next_keyring(FIRST, "c", expels=["a", "b"])
+    ours = next_keyring(FIRST, "a", expels=["c"])
     assert later(ours, theirs, identity("b")) == ours
 
 
-def test_who_is_expelled_cannot_name_itself_again():
-    ring = changed(FIRST, "a", expels=["c"])
+def test_expelled_member_cannot_list_itself_again():
+    ring = next_keyring(FIRST, "a", expels=["c"])
     forged = ring._replace(version=9, stay=frozenset(IDS.values())).signed(identity("c"))
     assert not forged.is_genuine
 
 
-def test_after_expulsions_on_both_sides_nobody_new_gets_in():
-    one, other = changed(FIRST, "a", expels=["c"]), changed(FIRST, "b", expels=["d"])
+def test_concurrent_expulsions_produce_a_closed_keyring():
+    one, other = next_keyring(FIRST, "a", expels=["c"]), next_keyring(FIRST, "b", expels=["d"])
     both = later(one, other, identity("a"))
     assert both.closed
     assert both.out == one.out | other.out
@@ -76,14 +76,14 @@ def test_after_expulsions_on_both_sides_nobody_new_gets_in():
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_members_that_hear_of_each_other_agree(seed):
-    """Whatever they change meanwhile, and in whatever order they hear of it."""
+def test_repeated_merging_converges(seed):
+    """Apply random changes, and merge the keyrings in random order."""
     random = Random(seed)
     rings = dict.fromkeys("ab", FIRST)
     for _ in range(random.randrange(1, 6)):
         name = random.choice("ab")
         expels = random.sample("cd", random.randrange(2))
-        rings[name] = changed(rings[name], name, expels=expels)
+        rings[name] = next_keyring(rings[name], name, expels=expels)
         if random.random() < 0.3:
             rings["a"] = later(rings["a"], rings["b"], identity("a"))
     for _ in range(4):

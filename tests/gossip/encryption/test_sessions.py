@@ -1,4 +1,4 @@
-"""Pairs: what one member says to the other is for that one alone."""
+"""Sessions resist reflection, nonce reuse and unauthorized senders."""
 
 from random import Random
 
@@ -10,38 +10,38 @@ from coterie.gossip.wire.envelope import Dropped, nonce_of
 KEY = b"the key of a call, which has 32 b"[:32]
 
 
-def two() -> tuple[Pairs, Pairs]:
+def two_tables() -> tuple[Pairs, Pairs]:
     return Pairs(Random(1).randbytes), Pairs(Random(2).randbytes)
 
 
-def test_a_datagram_that_is_sent_back_to_its_sender_does_not_open() -> None:
-    one, other = two()
-    pair = one.to(other.public)
-    one.open_to(pair)
+def test_reflected_datagram_is_rejected() -> None:
+    alice, bob = two_tables()
+    session = alice.to(bob.public)
+    alice.open_to(session)
     for answered in (False, True):
-        pair.answered = answered
-        said = one.seal(pair, b"hello", KEY)
-        assert other.open(said, lambda: [KEY])[0] == b"hello"
+        session.answered = answered
+        encrypted = alice.seal(session, b"hello", KEY)
+        assert bob.open(encrypted, lambda: [KEY])[0] == b"hello"
         with pytest.raises(Dropped):
-            one.open(said, lambda: [KEY])
-        other.take(*other.open(said, lambda: [KEY])[1:])
+            alice.open(encrypted, lambda: [KEY])
+        bob.take(*bob.open(encrypted, lambda: [KEY])[1:])
 
 
-def test_two_copies_of_a_machine_use_no_nonce_for_two_texts() -> None:
-    _, other = two()
-    copies = [Pairs(Random(1).randbytes) for _ in range(2)]
+def test_clones_use_different_nonces_for_different_plaintexts() -> None:
+    _, bob = two_tables()
+    clones = [Pairs(Random(1).randbytes) for _ in range(2)]
     texts = [b"said by one", b"said by the other"]
-    said = [
-        copy.seal(copy.to(other.public), text, KEY)
-        for copy, text in zip(copies, texts, strict=True)
+    encrypted = [
+        clone.seal(clone.to(bob.public), text, KEY)
+        for clone, text in zip(clones, texts, strict=True)
     ]
-    assert nonce_of(said[0]) != nonce_of(said[1])
+    assert nonce_of(encrypted[0]) != nonce_of(encrypted[1])
 
 
-def test_who_is_only_spoken_to_is_not_heard() -> None:
-    one, other = two()
-    back = other.to(one.public)
-    one.to(other.public)
-    back.answered = True
+def test_session_created_for_sending_does_not_accept_datagrams() -> None:
+    alice, bob = two_tables()
+    reverse = bob.to(alice.public)
+    alice.to(bob.public)
+    reverse.answered = True
     with pytest.raises(Dropped, match="unpaired"):
-        one.open(other.seal(back, b"let me in", KEY), lambda: [KEY])
+        alice.open(bob.seal(reverse, b"let me in", KEY), lambda: [KEY])

@@ -1,4 +1,4 @@
-"""Bounds of key ranges: what is packed is unpacked, and nothing else is taken."""
+"""Prefix compression of key range bounds, and the rejection of malformed input."""
 
 import msgpack
 import pytest
@@ -13,12 +13,12 @@ keys = st.binary(max_size=4) | st.binary(max_size=3).map(LONG.__add__)
 
 
 @given(st.lists(keys).map(sorted), st.booleans())
-def test_bounds_come_back_as_they_were(bounds, to_the_end):
+def test_bounds_round_trip(bounds, to_the_end):
     bounds += [b""] * to_the_end
     assert unpack_bounds(pack_bounds(bounds), len(bounds)) == bounds
 
 
-def test_neighbours_cost_little():
+def test_shared_prefixes_are_compressed():
     assert len(pack_bounds([b"a common beginning %04d" % at for at in range(1000)])) < 4500
 
 
@@ -38,13 +38,13 @@ def test_neighbours_cost_little():
         [0, b"a", 0, b"b", 0, b"c", 0, b"d"],
     ],
 )
-def test_malformed_bounds_are_refused(parts):
+def test_malformed_bounds_are_rejected(parts):
     with pytest.raises(Dropped, match="malformed"):
         unpack_bounds(msgpack.packb(parts, use_bin_type=False), 3)
 
 
 @given(st.binary())
-def test_any_bytes_are_bounds_or_refused(noise):
+def test_random_bytes_decode_to_sorted_bounds_or_are_rejected(noise):
     try:
         bounds = unpack_bounds(noise, 9)
     except Dropped:

@@ -1,4 +1,4 @@
-"""Every kind of message travels as it is, in a pinned form, and nothing malformed comes through."""
+"""Every message round-trips in a pinned encoding, and malformed input is rejected."""
 
 from __future__ import annotations
 
@@ -14,15 +14,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.gossip import Address
-from coterie.gossip.coordinates import DIMENSIONS, ERROR_MAX, HEIGHT_MIN, Coordinate
-from coterie.gossip.member import MAX_TAGS, RIDING_TAGS, RIDING_TAGS_BYTES, Claim, State, canonical
-from coterie.gossip.wire.claims import MAX_MORE, encode_claim
+from coterie.gossip.coordinates import DIMENSIONS, MAX_ERROR, MIN_HEIGHT_SECONDS, Coordinate
+from coterie.gossip.member import (
+    MAX_INLINE_TAGS,
+    MAX_INLINE_TAGS_BYTES,
+    MAX_TAGS,
+    Claim,
+    State,
+    canonical_ip,
+)
+from coterie.gossip.wire.claims import MAX_EXTENSIONS_BYTES, encode_claim
 from coterie.gossip.wire.envelope import MAX_PLAIN, Dropped
 from coterie.gossip.wire.fields import U32, U64
 from coterie.gossip.wire.messages import (
     BUCKETS,
     KINDS,
-    MAX_PIECES,
+    MAX_CHUNKS,
     Ack,
     Admission,
     AdmissionRequest,
@@ -61,14 +68,14 @@ from coterie.gossip.wire.messages import (
     encode_join,
     encode_sender,
     encode_table,
-    number_of,
+    name_hash,
 )
 from coterie.gossip.wire.query_filter import MAX_WHERE_BYTES, Condition, Where
 from coterie.gossip.wire.user_messages import (
     MAX_EVENT_BYTES,
     MAX_HEADS,
     MAX_LARGE_PAYLOAD,
-    MAX_NUMBERS,
+    MAX_NACKED_EVENTS,
     MAX_PARTS,
     MAX_PAYLOAD,
     MAX_RELAYS,
@@ -95,7 +102,7 @@ from coterie.gossip.wire.user_messages import (
 from tests.gossip.conversation import accused, claim
 from tests.gossip.frames import frame
 
-TOO_MANY = MAX_PIECES + 1
+TOO_MANY = MAX_CHUNKS + 1
 HASH, OTHER = b"12345678", b"abcdefgh"
 SUE = accused(
     claim(
@@ -103,7 +110,7 @@ SUE = accused(
     ),
     "bob",
 )
-ASKED = Query(
+QUERY = Query(
     "sue", 10**18, 2, "load", b"\x07", 1500, 1, Where(("bob",), (Condition("role", True, "web*"),))
 )
 
@@ -189,7 +196,7 @@ GOLDEN: list[tuple[Message, str]] = [
         "930fa37375659292a4726f6c65a377656292a47a6f6e65a161",
     ),
     (
-        Position(Coordinate((0.001, -0.002, *(6 * [0.0])), 0.0005, -0.00025, ERROR_MAX)),
+        Position(Coordinate((0.001, -0.002, *(6 * [0.0])), 0.0005, -0.00025, MAX_ERROR)),
         "921ec4160003e8f83000000000000000000000000001f4ff06ff",
     ),
     (
@@ -197,7 +204,7 @@ GOLDEN: list[tuple[Message, str]] = [
         ("9614a3737565cf0de0b6b3a764000001a66465706c6f79c40481a17607"),
     ),
     (
-        ASKED,
+        QUERY,
         (
             "9915a3737565cf0de0b6b3a764000002a46c6f6164c40107cd05dc019291a3626f629193a4726f6c"
             "65c3a47765622a"
@@ -224,21 +231,21 @@ def datagram(*frames: bytes, name: str = "bob", epoch: int = 10**18) -> bytes:
 
 @pytest.mark.parametrize(("message", "golden"), GOLDEN, ids=lambda x: type(x).__name__)
 def test_golden_bytes(message: Message, golden: str) -> None:
-    """What is on the wire is fixed: other versions are out there."""
+    """Pin the encoding, because released versions depend on it."""
     assert frame(message).hex() == golden
     plain = datagram(bytes.fromhex(golden))
     assert plain.hex() == "dc0004" + "a3626f62" + "cf0de0b6b3a7640000" + "00" + golden
     assert decode_datagram(plain) == ("bob", 10**18, 0, [message], [])
 
 
-def test_a_datagram_names_its_recipient():
+def test_datagram_addresses_its_recipient_by_name_hash():
     sender = encode_sender("bob", 1)
-    opened = decode_datagram(encode_datagram(sender, "sue", []))
-    assert opened.recipient == number_of("sue") != number_of("web-1")
-    assert opened.recipient.to_bytes(4, "big") == blake2b(b"sue", digest_size=4).digest()
+    decoded = decode_datagram(encode_datagram(sender, "sue", []))
+    assert decoded.recipient == name_hash("sue") != name_hash("web-1")
+    assert decoded.recipient.to_bytes(4, "big") == blake2b(b"sue", digest_size=4).digest()
 
 
-def test_every_kind_is_pinned_and_written_down() -> None:
+def test_every_kind_is_pinned_and_documented() -> None:
     assert {type(message) for message, _ in GOLDEN} == set(get_args(Message))
     assert {bytes.fromhex(golden)[1] for _, golden in GOLDEN} == set(KINDS)
     page = (Path(__file__).parents[3] / "docs" / "wire.md").read_text("utf-8")
@@ -249,7 +256,7 @@ def test_every_kind_is_pinned_and_written_down() -> None:
 u64 = st.integers(0, U64)
 hashes = st.binary(min_size=8, max_size=8)
 names = st.text("abcé-1", min_size=1, max_size=8)
-hosts = st.one_of(st.ip_addresses(v=4), st.ip_addresses(v=6)).map(str).map(canonical)
+hosts = st.one_of(st.ip_addresses(v=4), st.ip_addresses(v=6)).map(str).map(canonical_ip)
 tags = st.lists(st.tuples(st.text(max_size=4), st.text(max_size=4)), max_size=9).map(tuple)
 claims = st.builds(
     claim,
@@ -263,15 +270,16 @@ claims = st.builds(
     refused=st.booleans(),
 )
 several = st.lists(claims, max_size=5).map(tuple)
-places = st.integers(0, MAX_PIECES - 1)
+chunk_indexes = st.integers(0, MAX_CHUNKS - 1)
 seconds = st.floats(-3.0, 3.0)
 coordinates = st.builds(
     Coordinate,
     st.tuples(*[seconds] * DIMENSIONS),
-    st.floats(HEIGHT_MIN, 10.0),
+    st.floats(MIN_HEIGHT_SECONDS, 10.0),
     seconds,
-    st.floats(0.01, ERROR_MAX),
-)  # rounded, as they travel:
+    st.floats(0.01, MAX_ERROR),
+)
+# Round the coordinates to their wire precision.
 positions = coordinates.map(lambda one: Position(Coordinate.unpacked(one.packed())))
 numbers = st.integers(1, MAX_SEQUENCE)
 topics = st.text("abcé-1", min_size=1, max_size=9)
@@ -299,8 +307,8 @@ messages = st.one_of(
     st.builds(Table, several, u64, st.just(())),
     st.builds(Pull, u64, st.integers(0, 256), st.binary()),
     st.builds(Delta, u64, st.integers(0, 2), st.binary()),
-    st.builds(Piece, u64, places, st.integers(0, MAX_PIECES), st.binary()),
-    st.builds(Want, u64, st.lists(places, max_size=9).map(tuple)),
+    st.builds(Piece, u64, chunk_indexes, st.integers(0, MAX_CHUNKS), st.binary()),
+    st.builds(Want, u64, st.lists(chunk_indexes, max_size=9).map(tuple)),
     st.builds(Nack, u64, st.integers(0, 1), st.binary(max_size=80)),
     st.builds(Seen, hosts, st.integers(1, 65535)),
     st.builds(AdmissionRequest, hashes),
@@ -321,20 +329,18 @@ messages = st.one_of(
 
 
 @given(names, u64, st.lists(messages, max_size=6))
-def test_any_mixture_of_messages_comes_back_as_it_was(
-    name: str, epoch: int, mixture: list[Message]
-) -> None:
+def test_any_mix_of_messages_round_trips(name: str, epoch: int, mixture: list[Message]) -> None:
     plain = datagram(*map(frame, mixture), name=name, epoch=epoch)
     assert decode_datagram(plain) == (name, epoch, 0, mixture, [])
 
 
 @given(messages)
-def test_a_parcel_holds_one_frame(message: Message) -> None:
+def test_reassembled_frame_round_trips(message: Message) -> None:
     assert decode_parcel(frame(message)) == message
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_decoded_or_dropped_and_nothing_else(noise: bytes) -> None:
+def test_random_bytes_are_decoded_or_dropped(noise: bytes) -> None:
     for decode in (decode_datagram, decode_parcel):
         with suppress(Dropped):
             decode(noise)
@@ -346,58 +352,60 @@ junk = st.recursive(
     | st.integers(-1, 2**63)
     | st.text(max_size=3)
     | st.binary(max_size=9),
-    lambda inner: st.lists(inner, max_size=5),  # a map drops the datagram
+    lambda inner: st.lists(inner, max_size=5),  # A map would drop the whole datagram.
     max_leaves=8,
 )
 
 
 @given(st.lists(st.tuples(st.integers(0, 27), st.lists(junk, max_size=9)), max_size=2))
-def test_well_formed_nonsense_is_decoded_or_dropped(frames: list[tuple[int, list[Any]]]) -> None:
+def test_arbitrary_msgpack_frames_are_decoded_or_skipped(
+    frames: list[tuple[int, list[Any]]],
+) -> None:
     plain = msgpack.packb(["bob", 1, 0, *([kind, *fields] for kind, fields in frames)])
-    opened = decode_datagram(plain)
-    assert all(isinstance(message, get_args(Message)) for message in opened.messages)
-    assert len(opened.messages) + len(opened.ignored) == len(frames)
+    decoded = decode_datagram(plain)
+    assert all(isinstance(message, get_args(Message)) for message in decoded.messages)
+    assert len(decoded.messages) + len(decoded.ignored) == len(frames)
 
 
-def refused(*fields, why="malformed"):
-    """A frame of these fields is passed over, and the good one beside it counts; so is a claim."""
+def assert_skipped(*fields, reason="malformed"):
+    """Assert that a frame with `fields`, or its claim, is skipped while a valid frame is kept."""
     good = Ack(1, HASH, HASH)
-    opened = decode_datagram(datagram(frame(good), msgpack.packb(fields)))
-    assert opened.messages[0] == good
-    ignored = [*opened.ignored]
-    for message in opened.messages[1:]:
+    decoded = decode_datagram(datagram(frame(good), msgpack.packb(fields)))
+    assert decoded.messages[0] == good
+    ignored = [*decoded.ignored]
+    for message in decoded.messages[1:]:
         assert not message.claims
         ignored += message.ignored
-    assert set(ignored) == {why}
+    assert set(ignored) == {reason}
 
 
 @pytest.mark.parametrize("fields", [(0,), (99,), (-1,), (18, 1), (19, 1), (45, 1)])
-def test_a_message_of_a_later_version_is_passed_over(fields):
-    refused(*fields, why="unknown")
+def test_unknown_kind_is_skipped(fields):
+    assert_skipped(*fields, reason="unknown")
 
 
-def test_fields_and_claims_of_a_later_version_are_understood_as_far_as_they_are_known():
+def test_extra_trailing_fields_are_ignored():
     ack, seen = Ack(1, HASH, HASH), Seen("10.0.0.7", 7847)
     later = [[*msgpack.unpackb(frame(message)), "new", 7] for message in (ack, seen)]
-    opened = decode_datagram(datagram(*map(msgpack.packb, later)))
-    assert opened.messages == [ack, seen]
-    opened = decode_datagram(datagram(msgpack.packb([4, [[*WIRE, 7]], 7])))
-    assert opened.messages == [Claims((SUE,))]
+    decoded = decode_datagram(datagram(*map(msgpack.packb, later)))
+    assert decoded.messages == [ack, seen]
+    decoded = decode_datagram(datagram(msgpack.packb([4, [[*WIRE, 7]], 7])))
+    assert decoded.messages == [Claims((SUE,))]
 
 
-def test_one_bad_claim_does_not_hide_the_others():
+def test_malformed_claim_does_not_affect_other_claims():
     bad = [WIRE[0], "bad\n", *WIRE[2:]]
-    opened = decode_datagram(datagram(msgpack.packb([7, [bad, WIRE], 3])))
-    assert opened.messages == [Table((SUE,), 3, ("malformed",))]
+    decoded = decode_datagram(datagram(msgpack.packb([7, [bad, WIRE], 3])))
+    assert decoded.messages == [Table((SUE,), 3, ("malformed",))]
 
 
-NO_BROADCASTS: list[tuple[Any, ...]] = [
+INVALID_BROADCASTS: list[tuple[Any, ...]] = [
     ("sue", 1, 0, "t", b""), ("sue", 1, MAX_SEQUENCE + 1, "t", b""),
     ("sue", 1, 1, "", b""), ("sue", 1, 1, "t" * 256, b""), ("sue", 1, 1, b"t", b""),
     ("sue", 1, 1, "t", "x"), ("sue", 1, 1, "t", b"x" * (MAX_PAYLOAD + 1)),
     ("", 1, 1, "t", b""), ("sue", -1, 1, "t", b""), ("sue", 1, True, "t", b""),
 ]  # fmt: skip
-NO_QUERIES: list[tuple[Any, ...]] = [
+INVALID_QUERIES: list[tuple[Any, ...]] = [
     (MAX_TIMEOUT + 1, 0, ((), ())), (1, MAX_RELAYS + 1, ((), ())), (1, 0, None),
     (1, 0, ()), (1, 0, ((), (), ())), (1, 0, (("",), ())), (1, 0, ((1,), ())),
     (1, 0, (("a",) * 17, ())), (1, 0, ((), (("k", 1, "v"),))), (1, 0, ((), ("k",))),
@@ -417,19 +425,20 @@ NO_QUERIES: list[tuple[Any, ...]] = [
         (3, 1, None, 1), (3, 1, "sue", -1), (3, 1, "sue"),
         (4,), (4, None), (4, 7), (4, (7,)),
         (6, (HASH,) * (BUCKETS + 1)), (6, HASH), (8, 1, 257, b""), (8, 1, -1, b""), (8, 1, 1, "x"),
-        (9, 1, 4, b""), (9, 1, 0, None), (10, 1, MAX_PIECES, 2, b""), (10, 1, 0, TOO_MANY, b""),
-        *((20, *wrong) for wrong in NO_BROADCASTS),
-        *((21, "sue", 1, 1, "t", b"", *wrong) for wrong in NO_QUERIES),
+        (9, 1, 4, b""), (9, 1, 0, None), (10, 1, MAX_CHUNKS, 2, b""), (10, 1, 0, TOO_MANY, b""),
+        *((20, *wrong) for wrong in INVALID_BROADCASTS),
+        *((21, "sue", 1, 1, "t", b"", *wrong) for wrong in INVALID_QUERIES),
         (22, "sue", 1, 1, "bob", "x"), (22, "sue", 1, 1, "", None), (23, "sue", 1, 0, "bob"),
         (24, (("sue", 1, 1),) * (MAX_HEADS + 1)), (24, (("sue", 1),)), (24, (("sue", 1, 0),)),
-        (24, ("sue",)), (24, None), (25, "sue", 1, (0,)), (25, "sue", 1, (1,) * (MAX_NUMBERS + 1)),
+        (24, ("sue",)), (24, None), (25, "sue", 1, (0,)),
+        (25, "sue", 1, (1,) * (MAX_NACKED_EVENTS + 1)),
         (25, "sue", 1, 1), (26, "sue", 1, 0, 1), (26, "sue", 1, 1, None),
         (29, -1, 1, 1, b""), (29, 1, 256, 1, b""), (29, 1, 1, MAX_TIMEOUT + 1, b""),
         (29, 1, 1, 1, "x"), (43, 1, 2), (43, "1", 1), (44, 1, "x"), (44, 1, None),
         (27, "sue", 1, 1, 0, 0, b"x"), (27, "sue", 1, 1, MAX_PARTS, 1, b"x"),
         (27, "sue", 1, 1, 0, MAX_PARTS + 1, b"x"), (27, "sue", 1, 1, 0, 1, b""),
         (27, "sue", 1, 1, 0, 1, b"x" * (PART_BYTES + 1)), (27, "sue", 1, 1, 0, 1, "x"),
-        (10, 1, 0, 1, "x"), (11, 1, (MAX_PIECES,)), (11, 1, (0,) * TOO_MANY), (11, 1, (-1,)),
+        (10, 1, 0, 1, "x"), (11, 1, (MAX_CHUNKS,)), (11, 1, (0,) * TOO_MANY), (11, 1, (-1,)),
         (12, 1, 2, b""), (12, 1, True, b""), (12, 1, 0, "x"), (12, 1, 0), (13, "10.0.0.1", 1),
         (13, b"1234", 0), (13, b"123", 1), (13, b"12345", 1), (16, b"1"), (17, -1, HASH, b""),
         (14, "", HASH * 2), (14, "sue", HASH), (14, "sue", "x" * 16), (14, "sue"),
@@ -437,15 +446,15 @@ NO_QUERIES: list[tuple[Any, ...]] = [
         (15, "sue", ("kv",)), (15, "sue", None), (15, "sue", (("k", "v"),) * (MAX_TAGS + 1)),
     ],
 )  # fmt: skip
-def test_a_malformed_frame_is_refused(fields: tuple[Any, ...]) -> None:
-    refused(*fields)
+def test_malformed_frame_is_skipped(fields: tuple[Any, ...]) -> None:
+    assert_skipped(*fields)
 
 
 WIRE = msgpack.unpackb(encode_claim(SUE))
 
 
 @pytest.mark.parametrize(
-    ("place", "values"),
+    ("index", "values"),
     [
         (0, (4, -1, True, "0", None)),
         (1, ("", " a", "x" * 65, b"sue", 1)),
@@ -455,43 +464,44 @@ WIRE = msgpack.unpackb(encode_claim(SUE))
         (5, (-1, True, 1.0, None)),
         (6, (-1, True, 1.0, None)),
         (7, (0, None, False, b"", ((1, 2),), (("a",),), (("a", b"b"),), (("a", "b" * 512),))),
-        (7, (tuple((f"{i}", "") for i in range(RIDING_TAGS + 1)),)),
-        (8, (None, "", b"h", bytes(15), bytes(16), bytes(17))),  # 16 are too many beside tags
+        (7, (tuple((f"{i}", "") for i in range(MAX_INLINE_TAGS + 1)),)),
+        # Even a well-formed hash is invalid together with inline tags.
+        (8, (None, "", b"h", bytes(15), bytes(16), bytes(17))),
         (9, (-1, True, None)),
         (10, (-1, True, None)),
-        (11, (None, "", bytes(MAX_MORE + 1))),
+        (11, (None, "", bytes(MAX_EXTENSIONS_BYTES + 1))),
         (12, (b"", bytes(63), bytes(65), "x" * 64, None)),
         (13, (None, 0, b"", " ", "x" * 65, "")),
         (14, (None, 0, 1, "")),
         (15, (None, b"", bytes(63), bytes(65), "x" * 64)),
     ],
 )
-def test_a_malformed_claim_is_refused_in_every_field(place: int, values: tuple[Any, ...]) -> None:
+def test_claim_with_any_malformed_field_is_skipped(index: int, values: tuple[Any, ...]) -> None:
     for value in values:
-        fields = [*WIRE[:place], value, *WIRE[place + 1 :]]
+        fields = [*WIRE[:index], value, *WIRE[index + 1 :]]
         for frame_of in (lambda c: (4, [c]), lambda c: (5, c, 0), lambda c: (7, [c], 0)):
-            refused(*frame_of(fields))
-    refused(5, WIRE[:-1], 0)
-    refused(5, WIRE)
-    refused(7, [WIRE], -1)
-    refused(4, [WIRE] * 65)
+            assert_skipped(*frame_of(fields))
+    assert_skipped(5, WIRE[:-1], 0)
+    assert_skipped(5, WIRE)
+    assert_skipped(7, [WIRE], -1)
+    assert_skipped(4, [WIRE] * 65)
 
 
-def test_who_is_alive_is_accused_by_nobody_and_a_suspect_by_somebody() -> None:
+def test_accuser_must_be_consistent_with_the_state() -> None:
     alive = msgpack.unpackb(encode_claim(claim("sue")))
-    refused(4, [[*alive[:13], "bob", False, bytes(64)]])
-    refused(4, [[*alive[:15], bytes(64)]])
+    assert_skipped(4, [[*alive[:13], "bob", False, bytes(64)]])
+    assert_skipped(4, [[*alive[:15], bytes(64)]])
     for state in (1, 2):
-        refused(4, [[state, *alive[1:]]])
+        assert_skipped(4, [[state, *alive[1:]]])
 
 
-@pytest.mark.parametrize("place", range(13))
-def test_a_record_that_its_subject_did_not_sign_is_passed_over(place: int) -> None:
-    """One field changed at a time; of the state, whether it has left."""
+@pytest.mark.parametrize("index", range(13))
+def test_forged_record_is_skipped(index: int) -> None:
+    """Change one field at a time. For the state, only a change to "left" breaks the signature."""
     others = [3, "sux", bytes(32), b"1234", 7, 8, 9, [], bytes(16), 1, 9, b"more", bytes(64)]
-    fields = [*WIRE[:place], others[place], *WIRE[place + 1 :]]
-    fields[7] = fields[7] if place != 8 else []
-    refused(4, [fields if place else [3, *WIRE[1:13], "", False, b""]], why="forged")
+    fields = [*WIRE[:index], others[index], *WIRE[index + 1 :]]
+    fields[7] = fields[7] if index != 8 else []
+    assert_skipped(4, [fields if index else [3, *WIRE[1:13], "", False, b""]], reason="forged")
 
 
 @pytest.mark.parametrize(
@@ -504,34 +514,37 @@ def test_a_record_that_its_subject_did_not_sign_is_passed_over(place: int) -> No
     ],
     ids=range(15),
 )  # fmt: skip
-def test_a_malformed_datagram_is_dropped(plain: bytes) -> None:
+def test_malformed_datagram_is_dropped(plain: bytes) -> None:
     with pytest.raises(Dropped, match="malformed"):
         decode_datagram(plain)
 
 
-def longest() -> Claim:
-    """The largest claim that may be made."""
-    tags = tuple((f"{i:03}", "t" * 3) for i in range(RIDING_TAGS - 1))
-    tags = (*tags, ("063", "t" * (RIDING_TAGS_BYTES - 3 - 6 * len(tags))))
+def largest_claim() -> Claim:
+    """Return the largest valid claim."""
+    tags = tuple((f"{i:03}", "t" * 3) for i in range(MAX_INLINE_TAGS - 1))
+    tags = (*tags, ("063", "t" * (MAX_INLINE_TAGS_BYTES - 3 - 6 * len(tags))))
     where = Address("::1", 65535)
-    most = claim(
-        "n" * 64, address=where, epoch=U64, incarnation=U64, tags=tags, more=bytes(MAX_MORE)
+    largest = claim(
+        "n" * 64,
+        address=where,
+        epoch=U64,
+        incarnation=U64,
+        tags=tags,
+        more=bytes(MAX_EXTENSIONS_BYTES),
     )
-    return accused(most, "a" * 64, refused=True)
+    return accused(largest, "a" * 64, refused=True)
 
 
-def test_the_largest_claim_fits_a_datagram_from_the_longest_name() -> None:
-    """Alone, as news, a call or hearsay. Beside the probe of the accused it did before claims were
-    signed; now the largest go in a datagram of their own.
-    """
-    encoded = encode_claim(longest())
+def test_largest_claim_fits_in_a_datagram() -> None:
+    """It must fit on its own in `Claims`, `Join` and `Table`, but not together with a probe."""
+    encoded = encode_claim(largest_claim())
     for one in (encode_claims([encoded]), encode_join(encoded, U64), encode_table([encoded], U64)):
         plain = datagram(one, name="s" * 64, epoch=U64)
         assert len(plain) <= MAX_PLAIN
         decode_datagram(plain)
 
 
-def test_a_usual_claim_fits_beside_a_probe_from_the_longest_name() -> None:
+def test_typical_claim_fits_together_with_a_probe() -> None:
     probe = frame(Probe(U64, "n" * 64, HASH, HASH, U32))
     usual = accused(claim("n" * 64, tags=(("role", "x" * 200),)), "a" * 64)
     plain = datagram(probe, encode_claims([encode_claim(usual)]), name="s" * 64, epoch=U64)
@@ -539,11 +552,11 @@ def test_a_usual_claim_fits_beside_a_probe_from_the_longest_name() -> None:
 
 
 @given(events)
-def test_an_event_that_we_kept_is_what_it_was(event: Broadcast | Query) -> None:
+def test_stored_event_round_trips(event: Broadcast | Query) -> None:
     assert decode_numbered(encode_user(event)) == event
 
 
-def test_the_largest_messages_for_users_fit_a_datagram_from_the_longest_name() -> None:
+def test_largest_user_messages_fit_in_a_datagram() -> None:
     name = "n" * 64
     event = Broadcast(name, U64, MAX_SEQUENCE, "t" * 64, b"x" * MAX_PAYLOAD)
     part = Part(name, U64, MAX_SEQUENCE, MAX_PARTS - 1, MAX_PARTS, b"x" * PART_BYTES)
@@ -551,8 +564,8 @@ def test_the_largest_messages_for_users_fit_a_datagram_from_the_longest_name() -
     for message in (event, part, answer):
         assert len(frame(message)) <= MAX_EVENT_BYTES
         assert len(datagram(frame(message), name=name, epoch=U64)) <= MAX_PLAIN
-    lacking = Lacking(name, U64, (MAX_SEQUENCE,) * MAX_NUMBERS)
-    assert len(datagram(frame(lacking), name=name, epoch=U64)) <= MAX_PLAIN
+    nack = Lacking(name, U64, (MAX_SEQUENCE,) * MAX_NACKED_EVENTS)
+    assert len(datagram(frame(nack), name=name, epoch=U64)) <= MAX_PLAIN
 
 
 # Events in parts.
@@ -572,7 +585,7 @@ LARGEST_WHERE = Where(tuple(f"{n:015}" for n in range(14)), ())
         ),
     ],
 )  # fmt: skip
-def test_a_large_event_is_the_same_when_its_parts_are_joined(event: Broadcast | Query) -> None:
+def test_large_event_round_trips_through_parts(event: Broadcast | Query) -> None:
     numbered, frames = encode_event(event)
     assert len(frames) <= MAX_PARTS
     assert max(map(len, frames)) <= MAX_EVENT_BYTES
@@ -585,7 +598,7 @@ def test_a_large_event_is_the_same_when_its_parts_are_joined(event: Broadcast | 
     assert join_parts(last, content) == numbered == event._replace(sequence=last.sequence)
 
 
-def test_an_event_that_fits_a_datagram_travels_as_it_is() -> None:
+def test_small_event_is_not_split() -> None:
     for topic in ("t", "t" * 64):
         event = Broadcast("n" * 64, U64, MAX_SEQUENCE, topic, b"x" * MAX_PAYLOAD)
         assert encode_event(event) == (event, [encode_user(event)])
@@ -600,5 +613,5 @@ def test_an_event_that_fits_a_datagram_travels_as_it_is() -> None:
         msgpack.packb([20, "t", b""]) + b"x", b"\x91" * 5000,
     ],
 )  # fmt: skip
-def test_parts_that_are_no_event_together_are_refused(content: bytes) -> None:
+def test_parts_with_malformed_content_are_rejected(content: bytes) -> None:
     assert join_parts(Part("sue", 1, 1, 0, 1, b"x"), content) is None

@@ -1,4 +1,4 @@
-"""The filter of a query: which members it selects."""
+"""Query filters and glob matching."""
 
 from __future__ import annotations
 
@@ -10,44 +10,44 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.gossip.member import MAX_TAGS_BYTES
-from coterie.gossip.wire.query_filter import fits, where
+from coterie.gossip.wire.query_filter import glob_match, where
 
 
 @given(st.text("ab*?", max_size=8), st.text("ab", max_size=8))
-def test_a_pattern_fits_what_its_regular_expression_does(pattern: str, text: str) -> None:
-    signs = {"*": ".*", "?": "."}
-    expression = "".join(signs.get(sign, re.escape(sign)) for sign in pattern)
-    assert fits(pattern, text) == bool(re.fullmatch(expression, text))
+def test_glob_matches_like_the_equivalent_regular_expression(pattern: str, text: str) -> None:
+    wildcards = {"*": ".*", "?": "."}
+    expression = "".join(wildcards.get(char, re.escape(char)) for char in pattern)
+    assert glob_match(pattern, text) == bool(re.fullmatch(expression, text))
 
 
 @given(st.text("ab*?", max_size=8), st.text("ab\n", max_size=8))
-def test_a_sign_stands_for_any_character(pattern: str, text: str) -> None:
-    signs = {"*": ".*", "?": "."}
-    expression = "".join(signs.get(sign, re.escape(sign)) for sign in pattern)
-    assert fits(pattern, text) == bool(re.fullmatch(expression, text, re.DOTALL))
+def test_wildcards_match_newlines(pattern: str, text: str) -> None:
+    wildcards = {"*": ".*", "?": "."}
+    expression = "".join(wildcards.get(char, re.escape(char)) for char in pattern)
+    assert glob_match(pattern, text) == bool(re.fullmatch(expression, text, re.DOTALL))
 
 
 @pytest.mark.parametrize(
     "pattern",
     [
-        "*a" * 120 + "b",  # takes a regular expression longer than the world has been there
+        "*a" * 120 + "b",  # A backtracking regular expression would take exponential time.
         "*" + "a" * 250 + "b",
         "*" + "?" * 125 + "a" * 124 + "b",
         "".join(f"*?{chr(ord('b') + number)}" for number in range(80)),
     ],
 )
-def test_no_pattern_takes_long(pattern: str) -> None:
-    """Every member of the cluster looks at it, and stands still meanwhile."""
+def test_pathological_patterns_are_fast(pattern: str) -> None:
+    """Every member evaluates the pattern, and is blocked while it does."""
     took = []
     for _ in range(3):
         began = time.process_time()
-        assert not fits(pattern, "a" * MAX_TAGS_BYTES)
+        assert not glob_match(pattern, "a" * MAX_TAGS_BYTES)
         took.append(time.process_time() - began)
     assert min(took) < 0.05
 
 
 @pytest.mark.parametrize(
-    ("meant", "selected"),
+    ("selection", "selected"),
     [
         (where(), True),
         (where(names=["web-1"]), True),
@@ -60,5 +60,5 @@ def test_no_pattern_takes_long(pattern: str) -> None:
         (where(patterns={"none": "*"}), False),
     ],
 )
-def test_what_is_selected(meant: object, selected: bool) -> None:
-    assert meant.selects("web-1", {"role": "web", "zone": ""}) == selected  # type: ignore[attr-defined]
+def test_filter_selects_by_name_tag_and_pattern(selection: object, selected: bool) -> None:
+    assert selection.selects("web-1", {"role": "web", "zone": ""}) == selected  # type: ignore[attr-defined]
