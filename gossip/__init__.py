@@ -14,15 +14,15 @@ After calling `Peer.start`, a driver repeats these steps:
    events to the application.
 
 `now` is the reading of a monotonic clock, in integer nanoseconds. It is safe to call `wake` early
-or late. However, the driver must deliver all queued datagrams first, so an ack that is already in
-the socket buffer is not mistaken for a probe timeout.
+or late. However, the driver must deliver all queued datagrams first. Otherwise a probe could time
+out while its ack is waiting in the socket buffer.
 
 Two optional calls speed up failure detection. `refused(quoted, now)` reports an ICMP port
-unreachable error, and `ended(replica, now)` reports that the process of another member on the same
-host has exited.
+unreachable error, and `ended(replica, now)` reports the exit of another member's process on the
+same host.
 
 An incoming datagram is decrypted by `inbox`, decoded by `wire`, and routed by `dispatch` to the
-component that handles each message. Components send through `outbox`, which fills the spare room in
+component responsible for each message. Components send through `outbox`, which fills the spare room in
 each datagram with pending membership updates and user events. Most components live in these
 subpackages:
 

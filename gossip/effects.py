@@ -29,9 +29,7 @@ class CallAgain(Transmit):
 
 
 class Straight(Transmit):
-    """A datagram for exactly this address, even if the member is usually reached at its other
-    one.
-    """
+    """A datagram for exactly this address, even if the member also has a preferred address."""
 
     __slots__ = ()
 

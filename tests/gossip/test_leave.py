@@ -94,7 +94,7 @@ def test_consecutive_leaves_lose_no_data() -> None:
 @pytest.mark.parametrize(("members", "leaving"), [(14, 7), (12, 11)])
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_concurrent_leaves_cause_no_failures(members: int, leaving: int, seed: int) -> None:
-    """The announcement must reach members that stay, not only members that are also leaving."""
+    """Check that the announcement reaches members that stay, not only those also leaving."""
     net = Conversation(seed=seed)
     peers = net.cluster(members)
     for peer in peers[:leaving]:

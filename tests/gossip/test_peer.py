@@ -274,7 +274,7 @@ def test_unsolicited_notice_is_counted_and_ignored() -> None:
 def test_arbitrary_authenticated_messages_break_no_invariant(
     sent: list[Message], random: Random
 ) -> None:
-    """A sender with the secret can encrypt any messages, including corrupted frames."""
+    """Send arbitrary messages and corrupted frames, encrypted with the right secret."""
     net, peer, friend = peer_with_puppet()
     plain = bytearray(b"".join(map(frame, sent)))
     # Leave room for the datagram header.
