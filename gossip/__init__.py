@@ -22,8 +22,8 @@ unreachable error, and `ended(replica, now)` reports the exit of another member'
 same host.
 
 An incoming datagram is decrypted by `inbox`, decoded by `wire`, and routed by `dispatch` to the
-component responsible for each message. Components send through `outbox`, which fills the spare room in
-each datagram with pending membership updates and user events. Most components live in these
+component responsible for each message. Components send through `outbox`, which fills the spare room
+in each datagram with pending membership updates and user events. Most components live in these
 subpackages:
 
 * `members`: the member table, suspicion, dissemination and reconnection.
