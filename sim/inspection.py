@@ -1,7 +1,7 @@
-"""The plan step `inspect`: reads everything that an application or an operator can read.
+"""The plan step `inspect`, which reads everything that an application or an operator can read.
 
-A node answers the same question through several indexes and caches. The step compares them, and
-reports a difference as a violation of the invariant `sound`.
+A node exposes the same information through several indexes and caches. This step compares them, and
+reports any difference as a violation of the invariant `sound`.
 """
 
 from __future__ import annotations
@@ -24,13 +24,15 @@ MAX_WATCHED_KEYS = 50
 
 
 def inspect(node: Handle) -> bool:
-    """Compare the views of a node, and ask the other members for their configured secrets."""
+    """Check that the views of `node` agree, and request the other members' configured secrets."""
     peer, host, world = node._speaking(), node._host, node._world
     world.watch.report.checked("sound")
     checks = (*_members(peer), *_coordination(peer), *_services(peer), *_data(peer, host))
-    for what, is_consistent in checks:
+    for subject, is_consistent in checks:
         if not is_consistent:
-            world.watch.report("sound", host.name, world.queue.now, f"the views of {what} differ")
+            world.watch.report(
+                "sound", host.name, world.queue.now, f"the views of {subject} differ"
+            )
     peer.keys.ask()
     node._perform(peer)
     return True

@@ -1,15 +1,15 @@
-"""Canaries: documented defects in the protocols, planted to test the checkers.
+"""Canaries: known protocol defects that are injected on purpose to test the checkers.
 
-A checker that never reports anything may be right, or blind. Each canary breaks one rule of the
-simulated code while it is planted, and adds the steps in which the defect shows; the run must then
-report the invariant that the canary names. The product contains no code for this: a canary replaces
-a few of its functions from here.
+A checker that never reports anything may be correct, or it may be unable to detect the problem. A
+canary breaks one rule of the simulated code and adds the plan steps that expose the defect. The run
+must then violate the invariant that the canary names. Canaries work by monkeypatching, so the
+production code needs no hooks for them.
 
     coterie sim run --canary list
     coterie sim run --canary plaintext
 
-Three canaries break the determinism of a run instead of a protocol. Only a comparison between
-processes shows them: `sim.analysis.determinism` plays the same run in several.
+Three canaries break the determinism of a run instead of a protocol. They can only be detected by
+comparing processes, so `sim.analysis.determinism` executes the same run in several.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ from coterie.sim.errors import SimError
 from coterie.sim.invariants import Invariant
 from coterie.sim.plans.plan import Step
 
-DETERMINISTIC = Invariant("deterministic", "the same seed gives the same run in every process")
+DETERMINISTIC = Invariant("deterministic", "the same seed produces the same run in every process")
 
 
 @dataclass(frozen=True, slots=True)
 class Canary:
-    """One planted defect."""
+    """An injectable defect, and the conditions under which a run detects it."""
 
     plant: Callable[[Any], None]
-    """Replaces the functions, through the `setattr` of what it gets: see `planted`."""
+    """Injects the defect by calling the `setattr` method of its argument. See `planted`."""
     invariant: str
     """The name of the invariant that the defect breaks."""
     workload: bool = False
-    """Whether the defect shows only when users write."""
+    """Whether the defect is detectable only when applications write data."""
     steps: tuple[Step, ...] = field(default=())
-    """The steps in which the defect shows."""
+    """The plan steps that expose the defect."""
     leak: bool = False
     """Whether the defect breaks the determinism of a run."""
     nodes: int = 2
-    """The smallest cluster in which the defect shows."""
+    """The minimum cluster size at which the defect is detectable."""
 
     @property
     def name(self) -> str:
@@ -53,7 +53,7 @@ class Canary:
 
     @property
     def words(self) -> str:
-        """The defect in one line, for `--canary list`."""
+        """A one-line description of the defect, for `--canary list`."""
         return (self.plant.__doc__ or "").partition("\n")[0]
 
 
@@ -61,12 +61,12 @@ def _crash(node: str) -> tuple[Step, ...]:
     return (Step(10.0, "crash", {"node": node, "power": True}),)
 
 
-_ALONE = (Step(10.0, "partition", {"groups": [["n3"]]}), Step(25.0, "heal"))
-_VISITS = tuple(
+_ISOLATE_N3 = (Step(10.0, "partition", {"groups": [["n3"]]}), Step(25.0, "heal"))
+_INCREMENTS = tuple(
     Step(5.0 + at, "increment", {"node": "n1", "name": "visitors", "amount": 1}) for at in range(5)
 )
-# Nothing that n0 writes reaches n1, whose own writes arrive.
-_UNHEARD = (
+# During this one-way partition, the writes of n1 reach n0, but the writes of n0 do not reach n1.
+_ONE_WAY_PARTITION = (
     Step(10.0, "partition", {"groups": [["n0"]], "one_way": True}),
     *(
         Step(10.1 + at / 10, "increment", {"node": f"n{at % 2}", "name": "unheard", "amount": 1})
@@ -78,17 +78,17 @@ _UNHEARD = (
 CANARIES = {
     canary.name: canary
     for canary in (
-        Canary(protocol_defects.stale_claim, "no-return", steps=_ALONE, nodes=4),
+        Canary(protocol_defects.stale_claim, "no-return", steps=_ISOLATE_N3, nodes=4),
         Canary(protocol_defects.second_life, "no-return", steps=_crash("n3"), nodes=4),
         Canary(protocol_defects.lying_ack, "complete", steps=_crash("n3"), nodes=4),
         Canary(protocol_defects.deaf, "accurate", nodes=4),
         Canary(protocol_defects.chatter, "quiet"),
         Canary(protocol_defects.hoarder, "bounded"),
         Canary(protocol_defects.lost_write, "kept", workload=True),
-        Canary(protocol_defects.false_receipt, "held", workload=True, steps=_UNHEARD),
+        Canary(protocol_defects.false_receipt, "held", workload=True, steps=_ONE_WAY_PARTITION),
         Canary(protocol_defects.dot_twice, "one-dot", workload=True),
         Canary(protocol_defects.blind_digest, "digest", workload=True),
-        Canary(protocol_defects.miscount, "own-write", steps=_VISITS),
+        Canary(protocol_defects.miscount, "own-write", steps=_INCREMENTS),
         Canary(protocol_defects.plaintext, "secret", workload=True),
         Canary(protocol_defects.same_nonce, "nonce"),
         Canary(nondeterminism.set_order, DETERMINISTIC.name, leak=True, nodes=3),
@@ -96,19 +96,23 @@ CANARIES = {
         Canary(nondeterminism.finaliser, DETERMINISTIC.name, leak=True),
     )
 }
-"""Every canary by its name."""
+"""All canaries, by name."""
 
 
 def canary(name: str) -> Canary:
-    """The canary of this name; `SimError` when there is none."""
+    """Return the canary named `name`.
+
+    Raises:
+        SimError: No canary has this name.
+    """
     if name not in CANARIES:
-        raise SimError(f"there is no canary {name!r}: {', '.join(CANARIES)}")
+        raise SimError(f"unknown canary {name!r}; expected one of: {', '.join(CANARIES)}")
     return CANARIES[name]
 
 
 @contextmanager
 def planted(name: str) -> Iterator[Canary | None]:
-    """Plant a canary while the block runs; the empty name plants none."""
+    """Inject the canary named `name` while the block runs. An empty name injects nothing."""
     if not name:
         yield None
         return

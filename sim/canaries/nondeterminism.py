@@ -1,4 +1,7 @@
-"""Sources of nondeterminism, planted to see whether `sim.analysis.determinism` finds them."""
+"""Sources of nondeterminism, injected to verify that `sim.analysis.determinism` detects them.
+
+`coterie sim run --canary list` prints the first line of each function's docstring.
+"""
 
 from __future__ import annotations
 
@@ -13,46 +16,48 @@ from coterie.gossip.probing.prober import Prober
 
 
 def set_order(patch: Any) -> None:
-    """Members are chosen in the order of a set of names, which depends on PYTHONHASHSEED."""
-    honest, calls = Membership.others, count()
+    """Choose members in the iteration order of a set, which depends on PYTHONHASHSEED."""
+    original, calls = Membership.others, count()
 
     def others(self: Membership) -> list[Claim]:
-        # Two names alone would have the same order in every second process.
+        # Vary the strings on each call. With only two fixed names, every second process would
+        # happen to use the same order.
         call = next(calls)
-        by_name = {f"{claim.name} {call}": claim for claim in honest(self)}
+        by_name = {f"{claim.name} {call}": claim for claim in original(self)}
         return [by_name[name] for name in set(by_name)]
 
     patch.setattr(Membership, "others", others)
 
 
 def id_order(patch: Any) -> None:
-    """Members are chosen in the order of their `id()`, which depends on memory addresses."""
-    honest = Membership.others
+    """Choose members in the order of their `id()`, which depends on memory addresses."""
+    original = Membership.others
 
     def others(self: Membership) -> list[Claim]:
-        return sorted(honest(self), key=lambda claim: hash((id(claim.key),)))
+        return sorted(original(self), key=lambda claim: hash((id(claim.key),)))
 
     patch.setattr(Membership, "others", others)
 
 
-class _Closing:
-    """Calls `send` when the garbage collector finds it."""
+class _SendOnFinalize:
+    """Calls `send` when the garbage collector finalizes this object."""
 
     def __init__(self, send: Callable[[], object]) -> None:
         self._send = send
-        self._itself = self  # a cycle: reference counting alone would free it at once
+        # The reference cycle prevents reference counting from freeing the object immediately.
+        self._cycle = self
 
     def __del__(self) -> None:
         self._send()
 
 
 def finaliser(patch: Any) -> None:
-    """A finaliser sends a datagram, so the garbage collector decides when."""
-    honest = Prober.send_probe
+    """Send a datagram from a finalizer, so that the garbage collector decides the timing."""
+    original = Prober.send_probe
 
     def send_probe(self: Prober, sequence: int, target: Claim, *frames: bytes) -> None:
         outbox: Outbox = self._outbox
-        _Closing(lambda: outbox.send(target))
-        honest(self, sequence, target, *frames)
+        _SendOnFinalize(lambda: outbox.send(target))
+        original(self, sequence, target, *frames)
 
     patch.setattr(Prober, "send_probe", send_probe)

@@ -1,7 +1,7 @@
-"""Defects in the protocols, each planted by replacing functions of the simulated code.
+"""Protocol defects, each injected by monkeypatching the simulated code.
 
-`canaries.planted` gives every function a `setattr`, and puts the originals back later. The first
-line of its docstring is what `coterie sim run --canary list` prints.
+`canaries.planted` passes each function an object with a `setattr` method, and restores the
+originals afterwards. `coterie sim run --canary list` prints the first line of each docstring.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 
 from coterie.crdt import CausalContext, PNCounter, Store
 from coterie.crdt.kernel import Kernel
-from coterie.gossip.encryption import sessions as pairs
+from coterie.gossip.encryption import sessions
 from coterie.gossip.encryption.sessions import CHANCE_BYTES, Pair, Pairs
 from coterie.gossip.member import Claim, Recipient, State
 from coterie.gossip.members.anti_entropy import AntiEntropy
@@ -24,8 +24,8 @@ from coterie.gossip.wire.messages import HASH_BYTES, Ack, ProbeRequest
 
 
 def stale_claim(patch: Any) -> None:
-    """Members accept a claim that is older than the one they have."""
-    honest = Membership.apply
+    """Accept a claim that is older than the current claim about the same member."""
+    original = Membership.apply
 
     def apply(self: Membership, claim: Claim, now: int, *, hearsay: bool = False) -> None:
         known = self.get(claim.name)
@@ -38,84 +38,84 @@ def stale_claim(patch: Any) -> None:
         ):
             self._accept(claim, known, now, spread=False)
         else:
-            honest(self, claim, now, hearsay=hearsay)
+            original(self, claim, now, hearsay=hearsay)
 
     patch.setattr(Membership, "apply", apply)
 
 
 def second_life(patch: Any) -> None:
-    """A failed member is listed as alive again after a second, without a new claim of its own."""
-    honest = Membership._suspicion_expired
+    """List a failed member as alive again after a second, without a new claim."""
+    original = Membership._suspicion_expired
 
     def expired(self: Membership, name: str, now: int) -> None:
         alive = self._table[name]._replace(state=State.ALIVE, accuser="", proof=b"")
-        honest(self, name, now)
+        original(self, name, now)
         self._timers.set(("again", name), now + 10**9, lambda _: self._store(alive))
 
     patch.setattr(Membership, "_suspicion_expired", expired)
 
 
 def lying_ack(patch: Any) -> None:
-    """A member that is asked for an indirect probe acknowledges it without probing the target."""
+    """Acknowledge a request for an indirect probe without probing the target."""
 
     def relay(self: Prober, request: ProbeRequest, origin: Any, _: int) -> None:
-        nothing = bytes(HASH_BYTES)
-        self._outbox.send_message(origin, Ack(request.sequence, nothing, nothing))
+        zero_hash = bytes(HASH_BYTES)
+        self._outbox.send_message(origin, Ack(request.sequence, zero_hash, zero_hash))
 
     patch.setattr(Prober, "relay", relay)
 
 
 def deaf(patch: Any) -> None:
-    """Members do not answer probes with an odd sequence number."""
-    honest = Outbox.send_message
+    """Do not acknowledge probes that have an odd sequence number."""
+    original = Outbox.send_message
 
     def send_message(self: Outbox, destination: Any, message: Any, *before: bytes) -> None:
         if not (isinstance(message, Ack) and message.sequence % 2):
-            honest(self, destination, message, *before)
+            original(self, destination, message, *before)
 
     patch.setattr(Outbox, "send_message", send_message)
 
 
 def chatter(patch: Any) -> None:
-    """Members send every probe ten times."""
-    honest = Prober.send_probe
+    """Send every probe ten times."""
+    original = Prober.send_probe
 
     def send_probe(self: Prober, sequence: int, target: Claim, *frames: bytes) -> None:
         for _ in range(10):
-            honest(self, sequence, target, *frames)
+            original(self, sequence, target, *frames)
 
     patch.setattr(Prober, "send_probe", send_probe)
 
 
 def hoarder(patch: Any) -> None:
-    """Members keep every state hash that they receive for ever, instead of one for each sender."""
-    honest = AntiEntropy.on_digest
+    """Keep every received state hash forever, instead of only the latest per sender."""
+    original = AntiEntropy.on_digest
 
-    def on_digest(self: AntiEntropy, back: Recipient, *rest: Any) -> None:
-        self._heard[f"{back.name} {len(self._heard)}"] = (b"", b"")
-        honest(self, back, *rest)
+    def on_digest(self: AntiEntropy, reply_to: Recipient, *rest: Any) -> None:
+        self._heard[f"{reply_to.name} {len(self._heard)}"] = (b"", b"")
+        original(self, reply_to, *rest)
 
     patch.setattr(AntiEntropy, "on_digest", on_digest)
 
 
 def lost_write(patch: Any) -> None:
-    """Members mark every fifth change that they receive as seen, and drop its write."""
-    honest = Kernel._join_leaf
+    """Mark every fifth received change as seen, but drop its write."""
+    original = Kernel._join_leaf
 
     def join_leaf(self: Kernel, key: bytes, theirs: Any, mark: Any, known: CausalContext) -> bool:
         if any(counter % 5 == 0 for _, _, counter, _ in theirs):
             return False
-        return honest(self, key, theirs, mark, known)
+        return original(self, key, theirs, mark, known)
 
     patch.setattr(Kernel, "_join_leaf", join_leaf)
 
 
 def false_receipt(patch: Any) -> None:
-    """A member that sends a pull or a delta counts as holding every change that is here."""
-    honest = Replication._note
+    """Assume that the sender of a pull or a delta has every local change."""
+    original = Replication._note
 
     def note(self: Replication, name: str, epoch: int, context: CausalContext, now: int) -> None:
-        honest(self, name, epoch, context, now)
+        original(self, name, epoch, context, now)
         if name in self._seen:
             self._seen[name] = self._store.context.copy()
 
@@ -123,18 +123,18 @@ def false_receipt(patch: Any) -> None:
 
 
 def dot_twice(patch: Any) -> None:
-    """From its tenth change on, a replica gives every change the same dot."""
-    honest = CausalContext.advance
+    """Reuse the same dot for every change from a replica's tenth change on."""
+    original = CausalContext.advance
 
     def advance(self: CausalContext, replica: str, events: int = 1) -> int:
         last = self.last(replica)
-        return last if last and last % 10 == 0 and events else honest(self, replica, events)
+        return last if last and last % 10 == 0 and events else original(self, replica, events)
 
     patch.setattr(CausalContext, "advance", advance)
 
 
 def blind_digest(patch: Any) -> None:
-    """The digest of a store leaves out its counters and its causal context."""
+    """Leave the counters and the causal context out of a store's digest."""
 
     def digest(self: Store) -> str:
         counters = {b for b in self.entries if b"visitors" in b or b"downloads" in b}
@@ -145,28 +145,28 @@ def blind_digest(patch: Any) -> None:
 
 
 def miscount(patch: Any) -> None:
-    """An increment adds twice its amount to the counter."""
-    honest = PNCounter._add
+    """Add twice the requested amount when incrementing a counter."""
+    original = PNCounter._add
 
     def add(self: PNCounter, up: int, down: int) -> Any:
-        return honest(self, 2 * up, down)
+        return original(self, 2 * up, down)
 
     patch.setattr(PNCounter, "_add", add)
 
 
 def plaintext(patch: Any) -> None:
-    """Datagrams carry a nonce, but are not encrypted."""
+    """Send datagrams with a nonce, but without encryption."""
     patch.setattr(Cipher, "seal", lambda _, plain, *__: plain + bytes(TAG_BYTES))
     patch.setattr(Cipher, "open", lambda _, sealed, *__: sealed[:-TAG_BYTES])
 
 
 def same_nonce(patch: Any) -> None:
-    """All datagrams of a pair are sealed with the same nonce."""
-    honest = Pairs.seal
+    """Encrypt all datagrams of a session with the same nonce."""
+    original = Pairs.seal
 
     def seal(self: Pairs, pair: Pair, plain: bytes, call_key: bytes) -> bytes:
         pair.sent = 0
-        return honest(self, pair, plain, call_key)
+        return original(self, pair, plain, call_key)
 
     patch.setattr(Pairs, "seal", seal)
-    patch.setattr(pairs, "drawn_nonce", lambda *_: bytes(CHANCE_BYTES))
+    patch.setattr(sessions, "drawn_nonce", lambda *_: bytes(CHANCE_BYTES))

@@ -1,9 +1,20 @@
-"""The invariants of every run, whatever its seed, and the checkers that look for violations.
+"""The invariants of every simulated run, and their checkers.
 
-`promises` lists the invariants. Most checkers follow the run step by step (`membership`, `data`,
-`sealing` and others), because the state at the end no longer shows what went wrong; `state` reads
-the rest off the nodes on demand. A new invariant needs a line in `promises`, a checker that reports
-it, and a test that breaks it.
+`catalog` lists the invariants. The driver reports each event of a run to `Checkers`, which forwards
+it to the relevant checkers. Most checkers (`membership`, `data`, `encryption` and others) follow
+the run step by step, because the final state no longer shows what went wrong. `state` checks the
+remaining invariants on demand, from the current state of the nodes.
+
+To add an invariant, add an entry to `catalog`, a checker, and a test that provokes a violation.
+
+The checkers share these terms:
+
+* A *process* is one boot of a host, from its start to its exit.
+* A *step* is the handling of one datagram, timer or API call by a process.
+* `now` is the simulator's true time and `clock` is the monotonic clock of a process. Both are in
+  nanoseconds.
+* A run is *calm* until the first fault occurs.
+* The *core* is the set of members that is healed at the end of a plan and must then converge.
 """
 
 from __future__ import annotations
@@ -39,12 +50,12 @@ from coterie.sim.invariants.encryption import SealingChecker
 from coterie.sim.invariants.exemptions import Exemptions
 from coterie.sim.invariants.failure_detection import DeparturesChecker, VerdictsChecker
 from coterie.sim.invariants.keys import KeysChecker
-from coterie.sim.invariants.member_events import NewsChecker
+from coterie.sim.invariants.member_events import MemberEventsChecker
 from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
 from coterie.sim.invariants.oracle import Cell, Oracle
 from coterie.sim.invariants.replays import ReplaysChecker
 from coterie.sim.invariants.sharding import ShardingChecker
-from coterie.sim.invariants.state import examined
+from coterie.sim.invariants.state import check_current_state
 from coterie.sim.value_paths import Place
 
 __all__ = [
@@ -57,23 +68,25 @@ __all__ = [
 ]
 
 WAKES_MAX = 1000
-"""Wake-ups of a process within one nanosecond before it counts as stuck: far more than any burst of
-local writes needs."""
+"""Maximum number of wake-ups within one nanosecond before a process is considered stuck. This is
+far more than any burst of local writes needs.
+"""
 
-WITHIN_BOOT = (MemberSuspected, MemberRecovered, MemberUpdated)
-"""Events about a boot that was known before. Any other event may be the first about a new boot,
-whose incarnations start again."""
+SAME_EPOCH_EVENTS = (MemberSuspected, MemberRecovered, MemberUpdated)
+"""Events that always refer to an already known epoch of a member. Any other event may be the first
+of a new epoch, in which incarnation numbers start over.
+"""
 
 
 class Checkers:
-    """All checkers: passes each event of the run to those concerned, and collects violations."""
+    """Forwards each event of a run to the relevant checkers, and collects their violations."""
 
     def __init__(self, hosts: Sequence[Host] = ()) -> None:
         self._hosts = hosts
         self.report = Report()
-        self.broken = self.report.broken
-        # By observing host: its boot, and the greatest incarnation it reported of each member.
-        self._seen: dict[int, tuple[int, dict[tuple[str, str], int]]] = {}
+        self.broken = self.report.violations
+        # By observing host: its boot, and the highest reported incarnation of each member.
+        self._reported_incarnations: dict[int, tuple[int, dict[tuple[str, str], int]]] = {}
         self.exemptions = Exemptions(hosts, self.report)
         self.oracle = Oracle(hosts, self.exemptions, self.report)
         self.channel = SealingChecker(len(hosts), self.report)
@@ -81,7 +94,7 @@ class Checkers:
         self.keys = KeysChecker(hosts, self.report)
         self.data = DataChecker(self.channel, self.exemptions, self.oracle, self.report)
         self.members = MembersChecker(hosts, self.report)
-        self.news = NewsChecker(self.report)
+        self.member_events = MemberEventsChecker(self.report)
         self.records = RecordsChecker(hosts, self.report)
         self.verdicts = VerdictsChecker(self.report)
         self.departures = DeparturesChecker(hosts, self.report)
@@ -92,141 +105,147 @@ class Checkers:
         self.services = ServicesChecker(hosts, self.report)
         self.sharding = ShardingChecker(hosts, self.exemptions, self.report)
 
-    # Called as the run goes.
+    # Callbacks from the driver.
 
     def booted(self, host: Host, peer: Peer, now: int) -> None:
-        """A process started."""
+        """Record the start of a process on `host`."""
         self.channel.busy = now
         self.departures.disturbed()
         is_copy = host.disk.is_copy and not host.diskless
-        self.exemptions.booted(host, peer, now)
-        self.oracle.booted(host, is_copy=is_copy)
+        self.exemptions.on_start(host, peer, now)
+        self.oracle.on_start(host, is_copy=is_copy)
         if is_copy:
             self.services.moved(host.disk.identity)
-        self.data.booted(host, peer, now)
-        self.coordination.booted(host, peer)
+        self.data.on_start(host, peer, now)
+        self.coordination.on_start(host, peer)
 
     def ended(self, host: Host, now: int) -> None:
-        """A process ended."""
+        """Record the exit of the process on `host`."""
         self.channel.busy = now
-        self.exemptions.exited(host, now)
-        self.data.ended(host, now)
-        self.members.ended(host, now)
-        self.sharding.ended(host, now)
+        self.exemptions.on_exit(host, now)
+        self.data.on_exit(host, now)
+        self.members.on_exit(host, now)
+        self.sharding.on_exit(host, now)
 
     def forced_out(self, member: str) -> None:
-        """Record that an operator forced a member to leave, or expelled it."""
-        self.exemptions.forced_out(member)
-        self.oracle.rights_duplicated()
+        """Record the forced leave or expulsion of `member` by an operator."""
+        self.exemptions.on_forced_leave(member)
+        self.oracle.on_rights_duplicated()
 
     def damaged(self, leaf: bytes, name: str, key: str) -> None:
-        """Record that a process lost an entry of a map from its memory."""
-        self.data.damaged.add(leaf)
-        self.oracle.damaged(Cell(Place("map", name), key))
+        """Record the loss of a map entry from the memory of a process."""
+        self.data.damaged_keys.add(leaf)
+        self.oracle.on_entry_damaged(Cell(Place("map", name), key))
 
     def wrote(self, host: Host, peer: Peer, now: int) -> None:
-        """A user changed data."""
+        """Record the latest writes of the application on `host`."""
         self.channel.busy = now
-        self.data.wrote(host, peer, now)
+        self.data.on_write(host, peer, now)
 
     def stepped(self, host: Host, peer: Peer, now: int, clock: int) -> None:
-        """A process handled a datagram, a timer or a call; `clock` is its own monotonic time."""
-        self.exemptions.stepped(host, peer, now)
-        self.data.stepped(host, peer, now)
-        self.records.stepped(host, peer)
-        self.verdicts.stepped(host, peer, clock)
-        self.departures.stepped(host, peer, now, clock)
-        self.news.stepped(host, peer, clock)
-        if self.members.stepped(host, peer, now, clock):
-            self.data.held(host, peer, self._hosts, now)
+        """Check a process after a step, and periodically check its full state."""
+        self.exemptions.on_step(host, peer, now)
+        self.data.on_step(host, peer, now)
+        self.records.on_step(host, peer)
+        self.verdicts.on_step(host, peer, clock)
+        self.departures.on_step(host, peer, now, clock)
+        self.member_events.on_step(host, peer, clock)
+        if self.members.on_step(host, peer, now, clock):
+            self.data.check_acks(host, peer, self._hosts, now)
             if not is_syncing(peer.store):
-                self.oracle.look(host, now)
-            self.records.look(host, peer, now)
-            self.news.look(host, peer, now)
-            self.coordination.look(host, peer, now)
-            self.services.look(host, peer, now)
-            self.keys.look(host, peer, now)
+                self.oracle.check(host, now)
+            self.records.check(host, peer, now)
+            self.member_events.check(host, peer, now)
+            self.coordination.check(host, peer, now)
+            self.services.check(host, peer, now)
+            self.keys.check(host, peer, now)
 
     def promised(self, node: str, now: int, detail: str) -> None:
-        """A user did not read an own write."""
+        """Report an application's failure to read its own write."""
         self.report("own-write", node, now, detail)
 
     def told(self, host: Host, event: MemberEvent, now: int, *, calm: bool) -> None:
-        """A process reported a membership event to its user; `calm`: no fault has occurred."""
+        """Check a membership event delivered to the application on `host`."""
         self.channel.busy = now
         member = event.member
         self.report.checked("forward")
         if calm and isinstance(event, MemberFailed):
-            self.report("accurate", host.name, now, f"{member.name} failed")
-        if calm and isinstance(event, MemberSuspected) and self._runs(member.name):
+            self.report("accurate", host.name, now, f"{member.name} was declared failed")
+        if calm and isinstance(event, MemberSuspected) and self._is_running(member.name):
             self.report("accurate", host.name, now, f"{member.name} is suspected")
-        known = self._known_to(host)
-        key = member.name, member.id  # after a disk was cloned, two members have the same id
-        before = known.get(key, member.incarnation)
-        if member.incarnation < before and isinstance(event, WITHIN_BOOT):
-            detail = f"{member.name} went from incarnation {before} to {member.incarnation}"
+        incarnations = self._incarnations_reported_by(host)
+        # The ID alone is not unique, because a cloned disk gives two members the same ID.
+        key = member.name, member.id
+        previous = incarnations.get(key, member.incarnation)
+        if member.incarnation < previous and isinstance(event, SAME_EPOCH_EVENTS):
+            detail = f"{member.name} went from incarnation {previous} to {member.incarnation}"
             self.report("forward", host.name, now, detail)
-        known[key] = member.incarnation
+        incarnations[key] = member.incarnation
         if host.peer is not None:
-            self.members.told(host, host.peer, member.name, now)
-            self.news.told(host, host.peer, event, now)
-            self.verdicts.told(host, host.peer, event, now)
+            self.members.on_member_event(host, host.peer, member.name, now)
+            self.member_events.on_member_event(host, host.peer, event, now)
+            self.verdicts.on_member_event(host, host.peer, event, now)
 
     def heard(self, host: Host, effect: UserEffect, now: int, *, calm: bool) -> None:
-        """A process delivered a broadcast, a query, an answer, or the end of a query."""
+        """Check a delivered broadcast, loss notification, query, response or query completion."""
         self.channel.busy = now
         if isinstance(effect, UserEvent | QueryAsked):
-            self.broadcasts.heard(host, effect, now)
+            self.broadcasts.on_deliver(host, effect, now)
         elif isinstance(effect, UserEventsLost):
-            self.broadcasts.lost(host, effect)
+            self.broadcasts.on_events_lost(host, effect)
         elif isinstance(effect, QueryAnswered):
-            self.queries.answered(host, effect, now)
+            self.queries.on_response(host, effect, now)
         elif host.peer is not None:
-            self.queries.done(host, host.peer, effect, now, calm=calm)
+            self.queries.on_query_done(host, host.peer, effect, now, calm=calm)
 
     def stuck(self, host: Host, now: int) -> None:
-        """A process was woken more than `WAKES_MAX` times at the same moment."""
-        detail = f"woken {WAKES_MAX} times at one moment"
+        """Report a process that keeps waking up at the same instant, and abort the run."""
+        detail = f"the process woke up {WAKES_MAX} times at the same instant"
         progress = invariant_of("progress")
         self.broken.append(Broken(progress, host.name, now, detail))
         raise StuckError(host.name)
 
-    # Called on demand.
+    # On-demand checks.
 
     def waiting(self, core: Collection[str]) -> Iterator[str]:
-        """In words: what has not reached all members of a core yet, beside data."""
-        yield from self.records.waiting(core)
-        yield from self.broadcasts.waiting(core)
-        yield from self.coordination.waiting(core)
-        yield from self.services.waiting(core)
-        yield from self.keys.waiting(core)
-        yield from self.sharding.waiting(core)
+        """Describe the state, other than CRDT data, on which `core` has not converged yet."""
+        yield from self.records.describe_divergence(core)
+        yield from self.broadcasts.describe_divergence(core)
+        yield from self.coordination.describe_divergence(core)
+        yield from self.services.describe_divergence(core)
+        yield from self.keys.describe_divergence(core)
+        yield from self.sharding.describe_divergence(core)
 
     def examine(
         self, hosts: Sequence[Host], now: int, *, intact: bool, calm: bool = False
     ) -> Iterator[Broken]:
-        """All violations so far, and those that the present state of the nodes shows.
+        """Yield all violations so far, followed by those in the current state of the nodes.
 
-        `intact`: no datagram was ever corrupted; `calm`: no fault has occurred.
+        Args:
+            hosts: The hosts to check.
+            now: The current time.
+            intact: Whether the network has never corrupted a datagram.
+            calm: Whether the run has had no faults.
         """
         self.report.checked("progress", *["accurate"] * calm)
-        self.broadcasts.examine(now, calm=calm)
-        self.queries.examine(hosts, now)
-        self.sharding.examine(now)
+        self.broadcasts.check_latency(now, calm=calm)
+        self.queries.check_deadlines(hosts, now)
+        self.sharding.check_converged_replicas(now)
         for host in hosts:
             if host.running and host.peer is not None:
-                self.data.examine(host, host.peer, now)
+                self.data.check_all_keys(host, host.peer, now)
                 if not is_syncing(host.peer.store):
-                    self.oracle.look(host, now, everything=True)
+                    self.oracle.check(host, now, everything=True)
         yield from self.broken
-        yield from examined(hosts, now, self.report, self.data.may_differ, intact=intact)
+        yield from check_current_state(hosts, now, self.report, self.data.may_differ, intact=intact)
 
-    def _runs(self, name: str) -> bool:
+    def _is_running(self, name: str) -> bool:
         return any(host.member == name and host.running for host in self._hosts)
 
-    def _known_to(self, host: Host) -> dict[tuple[str, str], int]:
-        boot, known = self._seen.get(host.index, (-1, {}))
-        if boot != host.boots:  # a new process does not know what the one before it reported
-            known = {}
-            self._seen[host.index] = (host.boots, known)
-        return known
+    def _incarnations_reported_by(self, host: Host) -> dict[tuple[str, str], int]:
+        boot, incarnations = self._reported_incarnations.get(host.index, (-1, {}))
+        # A new process does not know what its predecessor reported.
+        if boot != host.boots:
+            incarnations = {}
+            self._reported_incarnations[host.index] = (host.boots, incarnations)
+        return incarnations

@@ -1,14 +1,15 @@
-"""Compares the broadcasts, queries and answers that members deliver with those that were sent.
+"""Checks delivered broadcasts, queries and responses against what was sent.
 
-The checker records every event with its content, and the processes that its origin knew as members
-at that moment: each of these is owed the event. A process must deliver the events of an origin in
-order, each at most once, and only events that were sent. When it skips some, it must have reported
-at least as many as lost; of a large event each lost part counts. Whether all owed events have
-arrived can only be decided once the network works again: see `owed`.
+The checker records the content of every event, together with the processes that its origin listed
+as members when it was sent. Each of these processes must deliver the event. A process must deliver
+the events of an origin in order and at most once, and must not invent any. If it skips events, it
+must have reported at least that many as lost; each lost part of a large event counts separately.
+Whether every event has arrived can only be decided after the network has healed: see
+`BroadcastsChecker.owed`.
 
-A query counts as an event for the members that it addresses. Each of them answers it at most once;
-its answer arrives unchanged, and before the query ends. A query ends when all addressed members
-that are running have answered, at the latest at its deadline.
+A query counts as an event for the members that it targets. Each target responds at most once, and
+its response must be delivered unmodified before the query completes. A query completes when all
+running targets have responded, or at its deadline.
 """
 
 from __future__ import annotations
@@ -25,31 +26,34 @@ from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.membership import Process
 
-CALM_BOUND = SECOND
-"""Limit on the delivery time of an event or an answer in a run without faults: far longer than it
-takes."""
+MAX_CALM_LATENCY_NS = SECOND
+"""Maximum delivery latency of an event or a response in a run without faults. This is far above the
+actual latency.
+"""
 
 
-class Said(NamedTuple):
-    """One event, as its origin sent it."""
+class SentEvent(NamedTuple):
+    """A broadcast or query, as its origin sent it."""
 
     at: int
     topic: str
     payload: Any
-    owed: tuple[Process, ...]
-    """The processes that must deliver it: addressed, and members in the origin's table then."""
+    receivers: tuple[Process, ...]
+    """The processes required to deliver the event: the targets in the origin's member table."""
     only: Collection[str]
-    """The names of the addressed members; empty for all."""
+    """The names of the targets. Empty if the event is for all members."""
 
 
 @dataclass(slots=True)
-class Heard:
-    """The events of one process of an origin that one process delivered."""
+class Deliveries:
+    """The delivery state for a single pair of receiver and origin processes."""
 
     last: int = 0
-    """The greatest number delivered."""
+    """The highest sequence number delivered."""
     lost: int = 0
-    """Events reported as lost since the last delivery."""
+    """The number of events reported as lost since the last delivery."""
+    name: str = ""
+    """The name of the origin at the latest delivery."""
     numbers: dict[int, None] = field(default_factory=dict)
 
 
@@ -65,12 +69,14 @@ class BroadcastsChecker:
         self._hosts = hosts
         self._report = report
         self._process = process
-        self._said: dict[Process, dict[int, Said]] = {}
-        """By origin, and by number."""
-        self._heard: dict[Process, dict[Process, Heard]] = {}
-        """By receiver, and by origin."""
-        self._told_lost: dict[tuple[int, int, str], int] = {}
-        """Events reported as lost, by host and boot of the receiver, and name of the origin."""
+        self._sent: dict[Process, dict[int, SentEvent]] = {}
+        """Sent events, by origin and sequence number."""
+        self._deliveries: dict[Process, dict[Process, Deliveries]] = {}
+        """Deliveries, by receiver and origin."""
+        self._reported_losses: dict[tuple[int, int, str], int] = {}
+        """The number of events reported as lost, by the receiver's host and boot and the origin's
+        name.
+        """
 
     def said(
         self,
@@ -84,15 +90,17 @@ class BroadcastsChecker:
         *,
         is_filtered: bool = False,
     ) -> None:
-        """A user sends a broadcast or a query, to all or to `only` some. Call this before any
-        process delivers it. A query that `is_filtered` by tags is owed to no particular member.
+        """Record a broadcast or query. Call this before any process delivers it.
+
+        `only` names the targets, and is empty to target all members. If a query `is_filtered` by
+        tags, no particular member is required to deliver it.
         """
         known = {
             (claim.name, claim.epoch)
             for claim in peer._membership.claims()
             if claim.state in (State.ALIVE, State.SUSPECT)
         }
-        owed = tuple(
+        receivers = tuple(
             (other.index, other.boots)
             for other in self._hosts
             if other.peer is not None
@@ -100,57 +108,67 @@ class BroadcastsChecker:
             and (other.member, other.peer._membership.me.epoch) in known
             and (not only or other.member in only)
         )
-        if is_filtered or number > FIRST_CALL:  # a direct query is not repaired or ordered
-            owed = ()
+        # Direct queries are neither ordered nor retransmitted by gap repair.
+        if is_filtered or number > FIRST_CALL:
+            receivers = ()
         origin = host.index, host.boots
-        self._said.setdefault(origin, {})[number] = Said(now, topic, payload, owed, only)
+        self._sent.setdefault(origin, {})[number] = SentEvent(now, topic, payload, receivers, only)
 
-    def lost(self, host: Host, effect: UserEventsLost) -> None:
-        """A process reported events as lost to its user."""
+    def on_events_lost(self, host: Host, effect: UserEventsLost) -> None:
+        """Record a notification about lost events."""
         key = host.index, host.boots, effect.origin
-        self._told_lost[key] = self._told_lost.get(key, 0) + effect.missed
-        for (index, _), heard in self._heard.get(key[:2], {}).items():
+        self._reported_losses[key] = self._reported_losses.get(key, 0) + effect.missed
+        for (index, _), deliveries in self._deliveries.get(key[:2], {}).items():
             if self._hosts[index].member == effect.origin:
-                heard.lost += effect.missed
+                deliveries.lost += effect.missed
 
-    def heard(self, host: Host, event: UserEvent | QueryAsked, now: int) -> None:
-        """A process delivered a broadcast or a query to its user."""
+    def on_deliver(self, host: Host, event: UserEvent | QueryAsked, now: int) -> None:
+        """Check a broadcast or query delivered to the application on `host`."""
         if isinstance(event, QueryAsked):
             name, boot, number = event.id
         else:
             name, boot, number = event.origin, event.boot, event.sequence
-        words = f"{event.payload!r}, number {number} of {name}"
+        label = f"{event.payload!r}, event {number} from {name}"
         origin, process = self._process(name, boot), (host.index, host.boots)
-        events = self._said.get(origin, {}) if origin else {}
-        said = events.get(number)
+        events = self._sent.get(origin, {}) if origin else {}
+        sent = events.get(number)
         self._report.checked("said", "in-order", "no-gap")
-        if said is None or (said.topic, said.payload) != (event.topic, event.payload):
-            self._report("said", host.name, now, f"{words} about {event.topic!r}")
-        elif said.only and host.member not in said.only:
-            self._report("said", host.name, now, f"{words}, sent only to {', '.join(said.only)}")
+        if sent is None or (sent.topic, sent.payload) != (event.topic, event.payload):
+            self._report("said", host.name, now, f"{label}, was never sent on {event.topic!r}")
+        elif sent.only and host.member not in sent.only:
+            self._report("said", host.name, now, f"{label}, sent only to {', '.join(sent.only)}")
         if origin is None or number > FIRST_CALL:
             return
-        heard = self._heard.setdefault(process, {}).setdefault(origin, Heard())
-        if number <= heard.last:
-            self._report("in-order", host.name, now, f"{words} after number {heard.last}")
-        between = [
+        deliveries = self._deliveries.setdefault(process, {}).setdefault(origin, Deliveries())
+        if deliveries.name != name and deliveries.last:
+            self._report.exempt("the origin was renamed before it was ready")
+            deliveries.last = min(deliveries.last, number - 1)
+        deliveries.name = name
+        if number <= deliveries.last:
+            self._report(
+                "in-order", host.name, now, f"{label}, arrived after event {deliveries.last}"
+            )
+        skipped = [
             each
-            for each in range(heard.last + 1, number)
-            if each in events and process in events[each].owed
+            for each in range(deliveries.last + 1, number)
+            if each in events and process in events[each].receivers
         ]
-        if heard.last == 0:  # losses may have been reported before the first delivery
-            heard.lost = self._told_lost.get((*process, name), 0)
-        if len(between) > heard.lost:
-            detail = f"{words}: {len(between)} before it are missing, {heard.lost} reported as lost"
+        # Losses may have been reported before the first delivery.
+        if deliveries.last == 0:
+            deliveries.lost = self._reported_losses.get((*process, name), 0)
+        if len(skipped) > deliveries.lost:
+            detail = f"{label}: {len(skipped)} events skipped, {deliveries.lost} reported lost"
             self._report("no-gap", host.name, now, detail)
-        heard.last, heard.lost = max(heard.last, number), 0
-        heard.numbers[number] = None
+        deliveries.last, deliveries.lost = max(deliveries.last, number), 0
+        deliveries.numbers[number] = None
 
-    def owed(self) -> Iterator[tuple[Host, str, int, Said]]:
-        """Events that are neither delivered nor reported as lost, where receiver and origin still
-        run: the receiver, the name of the origin, the number, and the event.
+    def owed(self) -> Iterator[tuple[Host, str, int, SentEvent]]:
+        """Yield the events that have been neither delivered nor reported as lost.
+
+        Each item holds the receiver, the origin's name, the sequence number and the event. Events
+        are skipped if their origin or receiver is no longer running.
         """
-        for origin, events in self._said.items():
+        for origin, events in self._sent.items():
             source = self._hosts[origin[0]]
             if source.peer is None or not source.running or source.boots != origin[1]:
                 continue
@@ -158,113 +176,121 @@ class BroadcastsChecker:
                 if host.peer is None or not host.running or host.paused:
                     continue
                 process = host.index, host.boots
-                heard = self._heard.get(process, {}).get(origin, Heard())
+                deliveries = self._deliveries.get(process, {}).get(origin, Deliveries())
                 missing = [
-                    (host, source.name, number, said)
-                    for number, said in events.items()
-                    if process in said.owed and number not in heard.numbers
+                    (host, source.name, number, sent)
+                    for number, sent in events.items()
+                    if process in sent.receivers and number not in deliveries.numbers
                 ]
-                # A report of losses has only a count, and only the oldest events are ever lost.
-                yield from missing[self._told_lost.get((*process, source.member), 0) :]
+                # A loss notification has only a count, but the oldest events are lost first.
+                yield from missing[self._reported_losses.get((*process, source.member), 0) :]
 
-    def waiting(self, core: Collection[str]) -> Iterator[str]:
-        """In words: events within a core of members that have not arrived yet."""
-        for host, origin, number, said in self.owed():
+    def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
+        """Describe the undelivered events between members of `core`."""
+        for host, origin, number, sent in self.owed():
             if host.name in core and origin in core:
-                sent = f"sent at {said.at / SECOND:.1f} s"
-                yield f"{host.name} has not received number {number} of {origin}, {sent}"
+                when = f"sent at {sent.at / SECOND:.1f} s"
+                yield f"{host.name} has not received event {number} from {origin}, {when}"
 
-    def examine(self, now: int, *, calm: bool) -> None:
-        """In a run without faults, every event must arrive within `CALM_BOUND`."""
+    def check_latency(self, now: int, *, calm: bool) -> None:
+        """Check the delivery latency of every event if the run has had no faults."""
         if not calm:
             return
-        self._report.checks["heard"] += sum(map(len, self._said.values()))
-        for host, origin, number, said in self.owed():
-            if now - said.at > CALM_BOUND:
-                detail = f"number {number} of {origin}, sent {(now - said.at) / SECOND:.1f} s ago"
+        self._report.checks["heard"] += sum(map(len, self._sent.values()))
+        for host, origin, number, sent in self.owed():
+            if now - sent.at > MAX_CALM_LATENCY_NS:
+                age = (now - sent.at) / SECOND
+                detail = f"missing event {number} from {origin}, sent {age:.1f} s ago"
                 self._report("heard", host.name, now, detail)
 
 
-LATE = 2 * SECOND
-"""Limit on the time that a query may outlast its deadline: the process may be slow."""
+MAX_QUERY_OVERRUN_NS = 2 * SECOND
+"""Maximum time by which a query may overrun its deadline, to allow for a slow process."""
 
 
 @dataclass(slots=True)
-class Asked:
-    """One query, with the answers to it."""
+class QueryRecord:
+    """A query and its responses."""
 
-    until: int
-    """Its deadline, by the clock of the asking process."""
-    given: dict[str, tuple[Any, int]] = field(default_factory=dict)
-    """The answers that users gave, with the time of each, by member."""
-    answers: dict[str, None] = field(default_factory=dict)
-    """The members whose answers were delivered."""
-    over: bool = False
+    deadline: int
+    """The deadline, on the requester's monotonic clock."""
+    sent_responses: dict[str, tuple[Any, int]] = field(default_factory=dict)
+    """The response that each member's application sent, and when."""
+    responders: dict[str, None] = field(default_factory=dict)
+    """The members whose responses have been delivered."""
+    is_complete: bool = False
 
 
 class QueriesChecker:
-    """Checks every query and every answer."""
+    """Checks the responses to every query, and its completion."""
 
     def __init__(self, report: Report, process: Callable[[str, int], Process | None]) -> None:
         self._report = report
         self._process = process
-        self._asked: dict[tuple[int, int, int], Asked] = {}
-        """By host, boot and number."""
+        self._queries: dict[tuple[int, int, int], QueryRecord] = {}
+        """Queries, by host, boot and query number."""
 
-    def asked(self, host: Host, number: int, until: int) -> None:
-        """A user sends a query, with this deadline by the monotonic clock of the process."""
-        self._asked[host.index, host.boots, number] = Asked(until)
+    def asked(self, host: Host, number: int, deadline: int) -> None:
+        """Record a query. `deadline` is on the monotonic clock of the requesting process."""
+        self._queries[host.index, host.boots, number] = QueryRecord(deadline)
 
     def given(self, host: Host, asked: QueryAsked, answer: Any, now: int) -> None:
-        """The user of a process answers a query; its member still counts it as open."""
+        """Record the response of an application to a query that is still open at its member."""
         source = self._process(asked.id.asker, asked.id.boot)
-        query = None if source is None else self._asked.get((*source, asked.id.number))
+        query = None if source is None else self._queries.get((*source, asked.id.number))
         if query is not None:
-            query.given[host.member] = answer, now
+            query.sent_responses[host.member] = answer, now
 
-    def answered(self, host: Host, effect: QueryAnswered, now: int) -> None:
-        """An answer is delivered to the user that asked."""
-        query = self._asked[host.index, host.boots, effect.query]
-        words = f"query {effect.query}, answered by {effect.responder} with {effect.payload!r}"
+    def on_response(self, host: Host, effect: QueryAnswered, now: int) -> None:
+        """Check a response delivered to the requester."""
+        query = self._queries[host.index, host.boots, effect.query]
+        label = f"response {effect.payload!r} from {effect.responder} to query {effect.query}"
         self._report.checked("answered")
-        if query.over:
-            self._report("answered", host.name, now, f"{words}, after its end")
-        if effect.responder in query.answers:
-            self._report("answered", host.name, now, f"{words}, more than once")
-        given, _ = query.given.get(effect.responder, (None, 0))
-        if given != effect.payload:
-            self._report("answered", host.name, now, f"{words}, but the answer was {given!r}")
-        query.answers[effect.responder] = None
+        if query.is_complete:
+            self._report("answered", host.name, now, f"{label} arrived after completion")
+        if effect.responder in query.responders:
+            self._report("answered", host.name, now, f"{label} was delivered twice")
+        sent_payload, _ = query.sent_responses.get(effect.responder, (None, 0))
+        if sent_payload != effect.payload:
+            self._report("answered", host.name, now, f"{label} was sent as {sent_payload!r}")
+        query.responders[effect.responder] = None
 
-    def done(self, host: Host, peer: Peer, effect: QueryDone, now: int, *, calm: bool) -> None:
-        """A user is told that a query has ended."""
-        query = self._asked[host.index, host.boots, effect.query]
-        words, clock = f"query {effect.query}", host.clocks.monotonic()
+    def on_query_done(
+        self, host: Host, peer: Peer, effect: QueryDone, now: int, *, calm: bool
+    ) -> None:
+        """Check a query's completion, which must be unique and must not omit responses."""
+        query = self._queries[host.index, host.boots, effect.query]
+        label, clock = f"query {effect.query}", host.clocks.monotonic()
         self._report.checked("over")
-        if query.over:
-            self._report("over", host.name, now, f"{words} ended twice")
-        query.over = True
+        if query.is_complete:
+            self._report("over", host.name, now, f"{label} completed twice")
+        query.is_complete = True
         for name in effect.silent:
             known = peer._membership.get(name)
-            if name in query.answers:
-                self._report("over", host.name, now, f"{words}: {name} answered, listed as silent")
-            if clock < query.until and known is not None and known.state.running:
-                left = (query.until - clock) / SECOND
+            if name in query.responders:
+                self._report("over", host.name, now, f"{label} lists responder {name} as silent")
+            if clock < query.deadline and known is not None and known.state.running:
+                remaining = (query.deadline - clock) / SECOND
                 self._report(
-                    "over", host.name, now, f"{words}: ended {left:.3f} s early, no {name}"
+                    "over",
+                    host.name,
+                    now,
+                    f"{label} completed {remaining:.3f} s early, without {name}",
                 )
-            _, at = query.given.get(name, (None, now))
-            if calm and now > at + CALM_BOUND:
+            _, at = query.sent_responses.get(name, (None, now))
+            if calm and now > at + MAX_CALM_LATENCY_NS:
                 self._report(
-                    "over", host.name, now, f"{words}: the answer of {name} did not arrive"
+                    "over", host.name, now, f"{label}: the response from {name} did not arrive"
                 )
 
-    def examine(self, hosts: Sequence[Host], now: int) -> None:
-        """Check that no query has outlived its deadline."""
-        for (index, boots, number), query in self._asked.items():
+    def check_deadlines(self, hosts: Sequence[Host], now: int) -> None:
+        """Report the queries still open after their deadlines."""
+        for (index, boots, number), query in self._queries.items():
             host = hosts[index]
-            if query.over or host.boots != boots or host.peer is None or host.paused:
+            if query.is_complete or host.boots != boots or host.peer is None or host.paused:
                 continue
-            over = host.clocks.monotonic() - query.until
-            if over > LATE and not host.service and host.running:
-                self._report("over", host.name, now, f"query {number}: {over / SECOND:.1f} s late")
+            overrun = host.clocks.monotonic() - query.deadline
+            if overrun > MAX_QUERY_OVERRUN_NS and not host.service and host.running:
+                self._report(
+                    "over", host.name, now, f"query {number} is {overrun / SECOND:.1f} s overdue"
+                )

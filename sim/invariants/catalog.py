@@ -1,4 +1,4 @@
-"""The invariants of every run, whatever its seed: the name of each, and the sentence for users."""
+"""The names and descriptions of all invariants, and the report that collects violations."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from typing import NamedTuple
 
 
 class Invariant(NamedTuple):
-    """A promise of the protocols: `words` is printed when it is broken."""
+    """A protocol guarantee. The description in `words` is printed when it is violated."""
 
     name: str
     words: str
 
 
 class Broken(NamedTuple):
-    """A violation: the invariant, the node, the time in nanoseconds, and what the checker saw."""
+    """A violation of `invariant` at `node`. `at` is in nanoseconds, and `detail` describes what the
+    checker observed.
+    """
 
     invariant: Invariant
     node: str
@@ -27,117 +29,122 @@ class Report:
     """Collects violations, and counts how often each invariant was checked or waived."""
 
     def __init__(self) -> None:
-        self.broken: list[Broken] = []
-        """The violations so far, each invariant once per node."""
-        self._known: set[tuple[str, str]] = set()
+        self.violations: list[Broken] = []
+        """The violations so far. Only the first violation of each invariant at each node is
+        recorded.
+        """
+        self._reported: set[tuple[str, str]] = set()
         self.checks: Counter[str] = Counter()
         self.exemptions: Counter[str] = Counter()
 
     def __call__(self, invariant: str, node: str, at: int, detail: str) -> None:
-        """Record a violation of the invariant of this name."""
-        if (invariant, node) not in self._known:
-            self._known.add((invariant, node))
-            self.broken.append(Broken(invariant_of(invariant), node, at, detail))
+        """Record a violation of the invariant named `invariant`."""
+        if (invariant, node) not in self._reported:
+            self._reported.add((invariant, node))
+            self.violations.append(Broken(invariant_of(invariant), node, at, detail))
 
     def checked(self, *invariants: str) -> None:
-        """Count one check of each of these invariants."""
+        """Increment the check count of each of `invariants`."""
         for name in invariants:
             self.checks[name] += 1
 
     def exempt(self, reason: str) -> None:
-        """Count one write or value to which an exception in `docs/guarantees.md` applied."""
+        """Count a write or value that is exempt under `docs/guarantees.md`."""
         self.exemptions[reason] += 1
 
 
 class StuckError(Exception):
-    """Ends a run that would go on for ever: the process of a host makes no progress."""
+    """Aborts a run that would never finish because a process makes no progress."""
 
 
 WORDS: Mapping[str, str] = {
-    # Of each member by itself.
+    # The local state of a member.
     "sound": "the internal state of a running member is consistent (Peer.check)",
-    "progress": "a member does not ask to be woken at the same moment without end",
-    "bounded": "every table, queue, transfer and timer list of a member has a limit",
+    "progress": "a member does not request wake-ups at the same instant forever",
+    "bounded": "every table, queue, transfer and timer list of a member is bounded",
     "quiet": "an idle cluster sends few datagrams",
-    # Of members about each other.
+    # Membership and failure detection.
     "self-alive": "a running member considers itself alive",
-    "forward": "within one boot of a member, its incarnation never decreases",
+    "forward": "a member's incarnation never decreases within an epoch",
     "own-word": "only a member itself raises its epoch and its incarnation",
     "precedence": "a claim about a member is replaced only by a newer claim",
-    "own-record": "only a member itself changes its address or tags, or says that it has left",
-    "attributed": "an accusation was made by the member that it names as accuser",
+    "own-record": "only a member itself changes its address or tags, or announces its leave",
+    "attributed": "every accusation is signed by the member named as its accuser",
     "patient": (
-        "a suspect is declared failed only after its time to refute, "
+        "a suspect is declared failed only after the suspicion timeout, "
         "or when enough members accuse it"
     ),
-    "awake": "a process that stood still does not accuse others because of the answers it missed",
-    "past": "a member is suspected only after it was probed in this boot and had time to answer",
-    "dismissed": "a member that is believed alive cannot be forced to leave",
-    "departs": "a member that is told to leave has left in bounded time",
-    "soon": "in a settled cluster, all members learn of a crash in the documented time",
-    "no-return": "a member that failed or left returns only by its own newer claim",
-    "accurate": "in a run without faults, no running member is suspected or failed",
+    "awake": "a paused process does not accuse its peers because of acks missed during the pause",
+    "past": "a member is suspected only after a probe of its current epoch has timed out",
+    "dismissed": "a member that is considered alive cannot be forced to leave",
+    "departs": "a graceful leave completes in bounded time",
+    "soon": "in a stable cluster, all members learn of a crash within the documented time",
+    "no-return": "a failed or departed member returns only through a newer claim of its own",
+    "accurate": "in a run without faults, no running member is suspected or declared failed",
     "complete": "every member detects a crashed member in bounded time",
-    "live": "a majority whose faults are healed agrees in bounded time",
-    "told": "each membership event reaches the user once, and matches the table of that member",
-    "listed": "a member that failed or left stays listed until its time is over",
-    "met": "members that start together do not take each other for the whole cluster",
-    # Of data.
+    "live": "once its faults are healed, a majority converges in bounded time",
+    "told": "each membership event is delivered once, and matches the local member table",
+    "listed": "a failed or departed member stays listed until the reap timeout",
+    "met": "members that start together wait for all their seeds before becoming ready",
+    # Replicated data.
     "equal-state": "members that have seen the same changes are in the same state",
     "digest": "members with equal digests have seen the same changes",
-    "grows": "while a process runs, the set of changes that it has seen only grows",
+    "grows": "the causal context of a running process never shrinks",
     "one-dot": "every change has one dot, and no dot is used for two changes",
-    "authored": "every value in a store was written by a user",
-    "kept": "a write that was seen lives until a change that had seen it replaces it",
-    "gone": "a write that was replaced or removed does not come back",
+    "authored": "every value in a store was written by an application",
+    "kept": "a received write remains until a causally later change replaces it",
+    "gone": "a replaced or removed write never reappears",
     "exact": "a counter is the sum of the changes that the member has seen since its last reset",
     "one-writer": "a counter lane has one owner, which has seen all earlier increments in it",
     "winner": "a map key or register has the latest value that was not deleted and has not expired",
-    "elements": "a set, flag or multi-value register has exactly the writes that no removal saw",
-    "rights": "when all members are back, the rights of a bounded counter add up to its value",
-    "overdrawn": "all members together never take more from a bounded counter than was added to it",
+    "elements": "a set, flag or multi-value register has exactly the writes unseen by any removal",
+    "rights": "once all members have returned, the rights of a bounded counter add up to its value",
+    "overdrawn": "the decrements of a bounded counter never exceed its increments",
     "whole": "a ready member shows all changes of a batch, or none",
-    "own-write": "users read their own writes",
-    "held": "a member that others count as holding a change does hold it",
+    "own-write": "applications read their own writes",
+    "held": "a member has every change that its peers count as acknowledged",
     "durable": "a change that a member has held for a second survives its crash",
-    # Of what users tell each other.
-    "said": "every broadcast and query that arrives was sent so, and to that member",
+    # Broadcasts and queries.
+    "said": "every delivered broadcast and query is unmodified and addressed to its receiver",
     "in-order": "the broadcasts of a member arrive in order, each at most once",
-    "no-gap": "when a broadcast arrives, all before it have arrived or were reported as lost",
-    "answered": "an answer arrives once, before the query ends, and as that member gave it",
-    "over": "a query ends when every member asked has answered or is gone, or at its deadline",
-    "heard": "in a run without faults, a broadcast reaches all members in a second",
-    # Of who is here, and who leads.
-    "present": "an entry is present only while the process that added it is taken to run",
-    "offered": "an instance of a service is as its own member has registered it, and gone with it",
-    "owned": "the owner of a key is a member that is taken to run",
-    "agreed": "a member leads only after all that it takes to run have seen its term",
-    "one-term": "no term is given twice, and each is later than all that its leader has seen",
-    # Of limits.
-    "limited": "an exact limit lets no more through in a window than its rate",
+    "no-gap": "a broadcast is delivered only after its predecessors are delivered or reported lost",
+    "answered": "a response is delivered once, unmodified, and before the query completes",
+    "over": "a query completes when every target has responded or is gone, or at its deadline",
+    "heard": "in a run without faults, a broadcast reaches all members within a second",
+    # Presence, services, ownership and leader election.
+    "present": "a presence entry is visible only while its process is considered running",
+    "offered": "a service instance matches its registration, and is removed with its member",
+    "owned": "the owner of a key is a member that is considered running",
+    "agreed": "a member leads only after every member it considers running has seen its term",
+    "one-term": "every term is unique, and later than all terms known to its leader",
+    # Rate limits.
+    "limited": "an exact rate limit admits no more than its rate in any window",
     "near": (
-        "in a run without faults, a limit exceeds its rate by what others let through in a second"
+        "in a run without faults, an approximate rate limit exceeds its rate by at most the hits "
+        "that other members admitted in the last second"
     ),
-    # Of sharded maps.
+    # Sharded maps.
     "confirmed": (
-        "an acknowledged write to a sharded map is not lost while fewer members fail than have it"
+        "an acknowledged write to a sharded map survives as long as fewer members fail than it "
+        "has replicas"
     ),
     "found": (
-        "an entry of a sharded map is found, or out of reach, by who wrote it, and by all after 5 s"
+        "a successful read of a sharded map reflects the reader's own writes, and all writes "
+        "that are older than 5 s"
     ),
-    # Of sealing.
-    "clean": "while no datagram is corrupted, members drop none",
-    "secret": "nothing that users write is readable in a datagram",
-    "nonce": "no two datagrams are sealed with the same nonce",
-    "sealed": "a datagram that was altered on its way is rejected",
-    "replay": "a datagram that somebody repeats changes nothing",
+    # Encryption.
+    "clean": "members drop no datagrams unless the network corrupts them",
+    "secret": "application data never appears as plaintext in a datagram",
+    "nonce": "no two datagrams are encrypted with the same nonce",
+    "sealed": "a datagram that was modified in transit is rejected",
+    "replay": "a replayed datagram has no effect",
     "expelled": "an expelled member has no valid secret, and is not listed as running",
 }
-"""Every invariant that is checked: its name, and the sentence for users."""
+"""The user-facing description of every invariant, by name."""
 
 
 def invariant_of(name: str) -> Invariant:
-    """The invariant of this name."""
+    """Return the invariant named `name`."""
     return Invariant(name, WORDS[name])
 
 

@@ -1,12 +1,12 @@
-"""Compares presence, owners, leaders, services and limits with what users did.
+"""Checks presence, ownership, elections, services and rate limits against application calls.
 
-The checker knows which process added an entry, which terms were given, and which members are
-candidates. While faults last, members may see different things; so most of it can only be decided
-for a core that agrees again: see `waiting`.
+The checker knows which process added each presence entry, which terms were issued, and which
+members are candidates. Members may legitimately disagree while faults persist, so most properties
+can only be checked once the core has converged: see the `describe_divergence` methods.
 
-Each registration of a service has a number, which goes into its record as the port. So the checker
-knows which node each record is of, wherever it shows. What limits let through is counted over all
-processes that ever ran.
+Each service registration gets a unique number, which is stored as the port of its record. This lets
+the checker trace any record back to the node that registered it. Hits admitted by a rate limit are
+summed over all processes of the run.
 """
 
 from __future__ import annotations
@@ -28,62 +28,62 @@ from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.membership import Process
 
-KEYS = tuple(f"job {number}" for number in range(8))
-"""Keys whose owners have to be the same everywhere."""
+SAMPLE_KEYS = tuple(f"job {number}" for number in range(8))
+"""Sample keys on whose owners all members must agree."""
 
 
-class Given(NamedTuple):
-    """A term that was given, with the event that claimed it."""
+class IssuedTerm(NamedTuple):
+    """An issued election term, and the update of its claim."""
 
     term: Term
     claim: CausalContext
 
 
 class CoordinationChecker:
-    """Checks entries, terms and leaders."""
+    """Checks presence entries, key owners, terms and leaders."""
 
     def __init__(self, hosts: Sequence[Host], report: Report) -> None:
         self._hosts = hosts
         self._report = report
-        self._boots: dict[str, Process] = {}
-        """Each process by its replica."""
+        self._process_by_replica: dict[str, Process] = {}
+        """The process of each replica."""
         self._entries: dict[Process, Counter[tuple[str, str]]] = {}
-        """How often each process has added each entry of a topic."""
+        """For each process, the reference count of each of its (topic, entry) pairs."""
         self.candidacies: dict[Process, dict[str, Candidacy]] = {}
-        """The candidacies of each process, by name."""
-        self._given: dict[str, list[Given]] = {}
-        """All terms, by name."""
+        """The candidacies of each process, by election name."""
+        self._issued_terms: dict[str, list[IssuedTerm]] = {}
+        """All issued terms, by election name."""
 
-    # Called as the run goes.
+    # Callbacks from the driver.
 
-    def booted(self, host: Host, peer: Peer) -> None:
-        """A process started."""
-        self._boots[peer.store.replica] = host.index, host.boots
+    def on_start(self, host: Host, peer: Peer) -> None:
+        """Record the replica name of a new process."""
+        self._process_by_replica[peer.store.replica] = host.index, host.boots
 
     def arrived(self, host: Host, topic: str, entry: str) -> None:
-        """The user of a node added an entry."""
+        """Record the addition of a presence entry."""
         self._entries.setdefault((host.index, host.boots), Counter())[topic, entry] += 1
 
     def departs(self, host: Host, topic: str, entry: str) -> bool:
-        """The user of a node removes an entry; False when that process has none of it."""
-        mine = self._entries.get((host.index, host.boots), Counter())
-        if not mine[topic, entry]:
+        """Record the removal of a presence entry. Return False if the process does not have it."""
+        local_entries = self._entries.get((host.index, host.boots), Counter())
+        if not local_entries[topic, entry]:
             return False
-        mine[topic, entry] -= 1
+        local_entries[topic, entry] -= 1
         return True
 
     def leads(self, host: Host, peer: Peer, candidacy: Candidacy, now: int) -> None:
-        """A candidate begins to lead, with a new term."""
+        """Check the term of a new leader."""
         term, name = candidacy.term, candidacy.name
         assert term is not None
         self._report.checked("one-term", "agreed")
-        for earlier, claim in self._given.get(name, ()):
+        for earlier, claim in self._issued_terms.get(name, ()):
             if term == earlier:
-                self._report("one-term", host.name, now, f"{term} of {name!r} was given before")
+                self._report("one-term", host.name, now, f"{term} of {name!r} was issued twice")
             elif term < earlier and peer.store.context.covers(claim):
-                detail = f"{term} of {name!r}, though {earlier} was seen"
+                detail = f"{term} of {name!r} is older than {earlier}, which the leader had seen"
                 self._report("one-term", host.name, now, detail)
-        self._given.setdefault(name, []).append(Given(term, candidacy.claim))
+        self._issued_terms.setdefault(name, []).append(IssuedTerm(term, candidacy.claim))
         seen = {replica_name(claim.more) for claim in peer._membership.others()}
         for other in self._hosts:
             store = other.peer.store if other.running and other.peer is not None else None
@@ -91,153 +91,159 @@ class CoordinationChecker:
                 detail = f"{other.name} has not seen {term} of {name!r}"
                 self._report("agreed", host.name, now, detail)
 
-    def look(self, host: Host, peer: Peer, now: int) -> None:
-        """Check that a process sees only entries and owners that it takes to run."""
-        owner = peer._membership.get(peer.ownership.owner(KEYS[0]) or host.member)
+    def check(self, host: Host, peer: Peer, now: int) -> None:
+        """Report key owners and presence entries whose members are not listed as running."""
+        owner = peer._membership.get(peer.ownership.owner(SAMPLE_KEYS[0]) or host.member)
         self._report.checked("owned")
         if owner is None or not (owner.state.running or peer.phase != "running"):
-            self._report("owned", host.name, now, f"{owner} is the owner of {KEYS[0]!r}")
+            self._report("owned", host.name, now, f"{owner} is the owner of {SAMPLE_KEYS[0]!r}")
         for topic in list(peer.presences._topics):
             for key, member, entry, _ in peer.presences.held(topic):
                 self._report.checked("present")
                 claim = peer._membership.get(member)
-                process = self._boots.get(key.partition("/")[0])
-                runs = claim is not None and claim.state.running
+                process = self._process_by_replica.get(key.partition("/")[0])
+                is_running = claim is not None and claim.state.running
                 known = replica_name(claim.more) if claim is not None else ""
-                if not runs or process != self._boots.get(known):
-                    detail = f"{entry!r} of {member}, and that process is over"
+                if not is_running or process != self._process_by_replica.get(known):
+                    detail = f"{entry!r} is visible, but its process on {member} is not running"
                     self._report("present", host.name, now, detail)
 
-    # Called on demand.
+    # On-demand checks.
 
-    def waiting(self, core: Collection[str]) -> Iterator[str]:
-        """In words: what the members of a core do not agree about yet."""
+    def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
+        """Describe the presence entries, owners and leaders on which `core` still disagrees."""
         hosts = [host for host in self._hosts if host.name in core and host.running]
         peers = [(host.name, host.peer) for host in hosts if host.peer is not None]
         entries: dict[str, Counter[str]] = {}
         for host in hosts:
-            for (topic, entry), times in self._entries.get((host.index, host.boots), {}).items():
-                entries.setdefault(topic, Counter())[entry] += times
-        for topic, wanted in sorted(entries.items()):
+            for (topic, entry), count in self._entries.get((host.index, host.boots), {}).items():
+                entries.setdefault(topic, Counter())[entry] += count
+        for topic, expected in sorted(entries.items()):
             for name, peer in peers:
                 seen = Counter(str(held[2]) for held in peer.presences.held(topic))
-                if seen != +wanted:
-                    yield f"{name} sees {dict(seen)} in {topic}, and there are {dict(+wanted)}"
-        for key in KEYS if peers else ():
+                if seen != +expected:
+                    yield f"{name} sees {dict(seen)} in {topic}, expected {dict(+expected)}"
+        for key in SAMPLE_KEYS if peers else ():
             owners = {peer.ownership.owner(key) for _, peer in peers}
             if len(owners) > 1:
-                yield f"{peers[0][0]} and others name the owners {sorted(map(str, owners))}"
-        yield from self._elections(hosts, peers)
+                yield f"{peers[0][0]} and its peers report the owners {sorted(map(str, owners))}"
+        yield from self._describe_election_divergence(hosts, peers)
 
-    def _elections(self, hosts: list[Host], peers: list[tuple[str, Peer]]) -> Iterator[str]:
+    def _describe_election_divergence(
+        self, hosts: list[Host], peers: list[tuple[str, Peer]]
+    ) -> Iterator[str]:
         leading: dict[str, list[str]] = {}
         for host in hosts:
-            for name, held in self.candidacies.get((host.index, host.boots), {}).items():
-                if not held.over:
-                    leading.setdefault(name, []).extend([host.member] if held.leads else [])
+            for name, candidacy in self.candidacies.get((host.index, host.boots), {}).items():
+                if not candidacy.over:
+                    leading.setdefault(name, []).extend([host.member] if candidacy.leads else [])
         for name, leaders in sorted(leading.items()):
             if len(leaders) != 1:
-                yield f"{hosts[0].name} and others have the leaders {leaders} of {name}"
+                yield f"{hosts[0].name} and its peers have the leaders {leaders} for {name}"
             for member, peer in peers:
                 found = peer.elections.leader(name)
                 if [found and found[0]] != leaders[:1]:
-                    yield f"{member} takes {found} for the leader of {name}, and not {leaders}"
+                    yield f"{member} considers {found} the leader of {name}, expected {leaders}"
 
 
 class ServicesChecker:
-    """Checks the records of services."""
+    """Checks the service catalog of every process."""
 
     def __init__(self, hosts: Sequence[Host], report: Report) -> None:
         self._hosts = hosts
         self._report = report
-        self._of: dict[int, Host] = {}
-        """The node of each registration, by its number."""
-        self._over: dict[int, int] = {}
-        """The boot in which a registration was replaced or withdrawn."""
+        self._host_of: dict[int, Host] = {}
+        """The host that made each registration, by registration number."""
+        self._removed_in_boot: dict[int, int] = {}
+        """The boot in which each registration was replaced or deregistered."""
         self._directory_of: dict[int, object] = {}
         """The data directory in which each registration was made."""
         self._moved: set[object] = set()
         """The data directories that were copied, or moved to another node."""
 
-    # Called as the run goes.
+    # Callbacks from the driver.
 
     def moved(self, *directories: object) -> None:
-        """Record that these data directories were copied, or moved to another node."""
+        """Mark `directories` as copied, or moved to a different node."""
         self._moved.update(directories)
 
     def _is_exempt(self, number: int) -> bool:
-        """Return whether a registration may have gone to another member with its directory."""
+        """Return whether a registration may have changed members along with its data directory."""
         is_exempt = self._directory_of.get(number) in self._moved
         if is_exempt:
             self._report.exempt("the registration was copied or moved")
         return is_exempt
 
     def offers(self, host: Host, peer: Peer, name: str) -> Record:
-        """The user of a node registers an instance: its record."""
+        """Record the registration of a service instance, and return the record to register."""
         self.withdraws(host, peer, name)
-        number = len(self._of) + 1
-        self._of[number], self._directory_of[number] = host, host.disk.identity
+        number = len(self._host_of) + 1
+        self._host_of[number], self._directory_of[number] = host, host.disk.identity
         return Record(name, number, "", [], {}, 1, None, [], {})
 
     def withdraws(self, host: Host, peer: Peer, name: str) -> bool:
-        """The user deregisters it; False when there is none."""
+        """Record the deregistration of a service instance. Return False if it is not registered."""
         record = peer.services.get(name)
         if record is not None:
-            self._over[record.port] = host.boots
+            self._removed_in_boot[record.port] = host.boots
         return record is not None
 
-    def look(self, host: Host, peer: Peer, now: int) -> None:
-        """Check all instances that a process finds."""
+    def check(self, host: Host, peer: Peer, now: int) -> None:
+        """Check every service instance in the catalog of a process."""
         for name in peer.services.names():
             for _, record, member, _ in peer.services.found(name):
                 if self._is_exempt(record.port):
                     continue
                 self._report.checked("offered")
                 seen = peer.services.member(member)
-                owner = self._of.get(record.port)  # None for the records that tests write
+                # Records that a test writes directly have no owner.
+                owner = self._host_of.get(record.port)
                 is_foreign = owner is not None and not member.startswith(
                     owner.hostname or owner.name
                 )
                 if seen is None or seen.state == "left" or is_foreign:
-                    detail = f"{record.port} of {name!r} is listed for {member}"
+                    detail = (
+                        f"registration {record.port} of {name!r} is wrongly listed for {member}"
+                    )
                     self._report("offered", host.name, now, detail)
-                if member == host.member and self._over.get(record.port) == host.boots:
-                    self._report("offered", host.name, now, f"{record.port} of {name!r} is back")
+                if member == host.member and self._removed_in_boot.get(record.port) == host.boots:
+                    detail = f"registration {record.port} of {name!r} reappeared after its removal"
+                    self._report("offered", host.name, now, detail)
 
-    # Called on demand.
+    # On-demand checks.
 
-    def waiting(self, core: Collection[str]) -> Iterator[str]:
-        """In words: what the members of a core do not agree about yet."""
+    def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
+        """Describe the members of `core` whose catalogs do not match the registrations yet."""
         peers = {
             host.member: host.peer
             for host in self._hosts
             if host.name in core and host.running and host.peer is not None
         }
         own = (r.port for peer in peers.values() for r in peer.services.own().values())
-        wanted = sorted(filterfalse(self._is_exempt, own))
+        expected = sorted(filterfalse(self._is_exempt, own))
         for name, peer in peers.items():
             services = peer.services
             found = [each for service in services.names() for each in services.found(service)]
             ports = (record.port for _, record, member, _ in found if member in peers)
             seen = sorted(filterfalse(self._is_exempt, ports))
-            if seen != wanted:
-                yield f"{name} finds the registrations {seen}, and there are {wanted}"
+            if seen != expected:
+                yield f"{name} lists the registrations {seen}, expected {expected}"
 
 
 Limit = tuple[str, int]
-"""The name of a rate limit, and the length of its windows."""
+"""The name of a rate limit, and its window length."""
 
 RATE = 10
-"""The number of hits that every simulated limit admits in a window."""
+"""The number of hits that every simulated rate limit admits per window."""
 
 
 def key_of(name: str) -> bytes:
-    """The key of a limit."""
+    """Return the hashed key of the rate limit named `name`."""
     return blake2b(name.encode(), digest_size=KEY_BYTES).digest()
 
 
-class Admitted(NamedTuple):
-    """Uses that a process let through."""
+class AdmittedHits(NamedTuple):
+    """Hits admitted by a process."""
 
     at: int
     process: Process
@@ -246,31 +252,37 @@ class Admitted(NamedTuple):
 
 
 class LimitsChecker:
-    """Checks that no limit lets more through than it may."""
+    """Checks the number of hits admitted by each rate limit."""
 
     def __init__(self, report: Report) -> None:
         self._report = report
         self._exact: Counter[tuple[Limit, int]] = Counter()
-        """What exact limits let through, by name and window."""
-        self._near: dict[tuple[Limit, int], list[Admitted]] = {}
-        """What other limits let through, by name and window."""
+        """The number of hits admitted by exact limits, by limit and window."""
+        self._approximate: dict[tuple[Limit, int], list[AdmittedHits]] = {}
+        """The hits admitted by approximate limits, by limit and window."""
 
     def admitted_exactly(self, host: Host, peer: Peer, limit: Limit, n: int, now: int) -> None:
-        """An exact limit let something through."""
+        """Check `n` hits admitted by an exact limit."""
         name, length = limit
         window = peer.store.clock.wall() // length
         self._exact[limit, window] += n
         self._report.checked("limited")
         if self._exact[limit, window] > RATE:
-            detail = f"{self._exact[limit, window]} uses of {name!r} in window {window}, not {RATE}"
+            detail = (
+                f"{self._exact[limit, window]} hits on {name!r} in window {window}, limit {RATE}"
+            )
             self._report("limited", host.name, now, detail)
 
     def admitted(
         self, host: Host, peer: Peer, limit: Limit, n: int, now: int, *, calm: bool
     ) -> None:
-        """A limit let something through. In a calm run it knows what others did a second ago."""
+        """Check `n` hits admitted by an approximate limit.
+
+        In a run without faults, a member must account for its own hits and for the hits that other
+        members admitted more than a second ago.
+        """
         process, (name, length) = (host.index, host.boots), limit
-        earlier = self._near.setdefault((limit, peer.store.clock.wall() // length), [])
+        earlier = self._approximate.setdefault((limit, peer.store.clock.wall() // length), [])
         visible = [e for e in earlier if e.process == process or e.at < now - SECOND]
         known = sum(e.n for e in visible if e.process == process or e.is_published)
         if known < sum(e.n for e in visible):
@@ -278,6 +290,8 @@ class LimitsChecker:
         if calm and peer.readiness.ready:
             self._report.checked("near")
             if known + n > RATE:
-                detail = f"{n} uses of {name!r} after {known}, not {RATE}"
+                detail = (
+                    f"{n} hits on {name!r} were admitted after {known} known hits, limit {RATE}"
+                )
                 self._report("near", host.name, now, detail)
-        earlier.append(Admitted(now, process, n, is_published=not host.memory_limit))
+        earlier.append(AdmittedHits(now, process, n, is_published=not host.memory_limit))

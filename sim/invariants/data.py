@@ -1,14 +1,15 @@
-"""Compares the data of every replica with a model that does not merge.
+"""Checks the data of every replica against a reference model that has no merge logic.
 
-The model is a list of all events of the run: the key of each, what it wrote, and the events that
-its replica had seen by then. With a causal context, the list determines which writes live under a
-key: those in the context, except where a later event in the context had seen the write and so
-replaced it. The checker compares each replica with the model, key by key, as keys change.
+The model is a list of all updates in the run. For each update it records the key, the write, and
+the causal context of the writer at the time. Given a replica's causal context, the list determines
+which writes must be live under a key: every write in the context, except those that a later update
+in the context had seen and therefore replaced. The checker compares each replica with the model,
+one key at a time, as keys change.
 
-No ready member may ever show a part of a batch. For each batch of a user, its events are kept with
-their keys. A member that has seen one of these events for its key, as a write or as something that
-was replaced, must have seen the others. Beside that, the users of random plans move amounts from
-one place to another, so what a reader sees there adds up to zero at every moment.
+A ready member must never expose a partial batch. The checker records the updates and keys of each
+batch. A member that has seen one update of a batch, whether its write is live or already replaced,
+must have seen them all. In addition, random plans transfer amounts between accounts in batches, so
+the balances that a reader sees must always add up to zero.
 """
 
 from __future__ import annotations
@@ -31,126 +32,132 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.encryption import SealingChecker
-from coterie.sim.invariants.exemptions import DURABLE_AFTER, Exemptions, Origin
+from coterie.sim.invariants.exemptions import DURABLE_AFTER_NS, Exemptions, Origin
 from coterie.sim.invariants.lanes import LanesChecker
 from coterie.sim.invariants.oracle import Oracle
 from coterie.sim.value_paths import Place, same
 
-DENSE = 64
-"""Contexts of fewer events are all compared; of larger ones every second, from twice as many on
-every third, and so on."""
+DIGEST_SAMPLING_THRESHOLD = 64
+"""Controls how often digests are compared. Below this number of updates, every context is compared.
+From this number on, every second context is compared; from twice the number, every third; and so
+on.
+"""
 
 
-class Happened(NamedTuple):
-    """One event of the run."""
+class Update(NamedTuple):
+    """One update in the model."""
 
     key: bytes
     write: Write | None
-    """The write; None for a removal."""
+    """The write, or None for a removal."""
     seen: CausalContext
-    """The context that its replica had for the key then, with the event itself."""
-    place: int
-    """Its position among the events of its key, in the order of time."""
-    until: int | None
-    """The virtual time until which the write lives, if it has an end."""
+    """The writer's causal context for the key, including this update."""
+    position: int
+    """The position of this update among the updates of its key, in chronological order."""
+    expires_at: int | None
+    """The earliest virtual time at which the write may expire, or None if it has no TTL."""
     origin: Origin
 
 
 @dataclass(slots=True)
 class Replica:
-    """The data of one process, as the checker saw it last."""
+    """The data of one process, as of the last check."""
 
     store: Store
     boot: int
     version: int = -1
     counted: int = 0
-    """The last of its own events that the model has."""
+    """The counter of the replica's last local update that has been added to the model."""
     context: CausalContext = field(default_factory=CausalContext)
     live: dict[bytes, Entry] = field(default_factory=dict)
     touched: dict[bytes, None] = field(default_factory=dict)
     hidden: dict[bytes, None] = field(default_factory=dict)
-    """The keys with writes that had ended by its clock."""
+    """The keys with writes that have expired according to the replica's clock."""
     unseen: dict[bytes, tuple[int, list[Dot]]] = field(default_factory=dict)
-    """By key: how many of its events were examined, and which of these the replica lacked."""
-    told: CausalContext = field(default_factory=CausalContext)
-    """What others had seen with which it compared all keys: it has their removals before it has
-    the events of these."""
-    seen: deque[tuple[int, CausalContext]] = field(default_factory=deque)
-    """Earlier contexts with their times, back to the latest one that must survive a crash."""
-    ended: int | None = None
+    """For each key, how many of its updates have been examined, and which of them were missing."""
+    range_sync_context: CausalContext = field(default_factory=CausalContext)
+    """The merged contexts of the replica's range sync partners. A range sync applies the partner's
+    removals before their dots enter the local context.
+    """
+    past_contexts: deque[tuple[int, CausalContext]] = field(default_factory=deque)
+    """Timestamped earlier contexts, going back to the newest context that must survive a crash."""
+    exited_at: int | None = None
 
 
 class DataChecker:
     """Checks the store of every process."""
 
     def __init__(
-        self, sealing: SealingChecker, exemptions: Exemptions, oracle: Oracle, report: Report
+        self, encryption: SealingChecker, exemptions: Exemptions, oracle: Oracle, report: Report
     ) -> None:
-        self._sealing = sealing
+        self._encryption = encryption
         self._exemptions = exemptions
         self._report = report
-        self._events: dict[Dot, Happened] = {}
+        self._updates: dict[Dot, Update] = {}
         self._by_key: dict[bytes, list[Dot]] = {}
-        self._names: dict[str, str] = {}  # by replica: its host and boot, in words
+        # A label for each replica that names its host and boot.
+        self._replica_labels: dict[str, str] = {}
         self._replicas: dict[int, Replica] = {}
-        self._unsafe: dict[int, None] = {}
+        self._may_lose_data: dict[int, None] = {}
         self._by_context: dict[bytes, tuple[str, str, dict[bytes, Entry]]] = {}
         self._by_digest: dict[str, tuple[bytes, str]] = {}
-        self.damaged: set[bytes] = set()
-        """The keys that a process lost from its memory."""
-        self._lanes = LanesChecker(exemptions, report)
+        self.damaged_keys: set[bytes] = set()
+        """The keys erased from the memory of a process by a fault."""
+        self.lanes = LanesChecker(exemptions, report)
         self.batches = BatchesChecker(oracle, report)
 
-    # Called when something happens to a process.
+    # Callbacks from the driver.
 
-    def booted(self, host: Host, peer: Peer, now: int) -> None:
-        """A process started with the data on its disk."""
+    def on_start(self, host: Host, peer: Peer, now: int) -> None:
+        """Check the replica name of a new process, and the data loaded from its disk."""
         before = self._replicas.get(host.index)
         store, process = peer.store, f"{host.name} in boot {host.boots}"
-        if self._names.setdefault(store.replica, process) != process:
-            detail = f"{process} has the same replica name as {self._names[store.replica]}"
+        if self._replica_labels.setdefault(store.replica, process) != process:
+            detail = f"{process} has the same replica name as {self._replica_labels[store.replica]}"
             self._report("one-dot", host.name, now, detail)
         replica = Replica(store, host.boots, counted=store.context.last(store.replica))
         replica.touched.update(dict.fromkeys([*self._by_key, *store.entries]))
         self._replicas[host.index] = replica
         store.on_change = replica.touched.setdefault
-        if before is not None and host.index not in self._unsafe and not host.diskless:
-            replica.told = before.told
-            self._survived(host, before, store.context, now)
-        if host.disk.health.sync * SECOND <= DURABLE_AFTER:
-            self._unsafe.pop(host.index, None)
-        self.stepped(host, peer, now)
+        if before is not None and host.index not in self._may_lose_data and not host.diskless:
+            replica.range_sync_context = before.range_sync_context
+            self._check_durability(host, before, store.context, now)
+        if host.disk.health.sync * SECOND <= DURABLE_AFTER_NS:
+            self._may_lose_data.pop(host.index, None)
+        self.on_step(host, peer, now)
 
-    def ended(self, host: Host, now: int) -> None:
-        """A process crashed."""
+    def on_exit(self, host: Host, now: int) -> None:
+        """Record the time at which a process exited."""
         replica = self._replicas.get(host.index)
         if replica is not None:
-            replica.ended = now
+            replica.exited_at = now
 
     def unsafe(self, host: Host) -> None:
-        """The next crash of this host may lose data: its disk was exchanged, or has faults."""
-        self._unsafe[host.index] = None
+        """Allow the next crash of `host` to lose data, because of a replaced or faulty disk."""
+        self._may_lose_data[host.index] = None
 
     def swapped(self, host: Host, other: Host) -> None:
-        """Two hosts exchanged their disks: what is safe there has to be found by the other one."""
+        """Record a disk swap. Each host must recover the durable data on its new disk."""
         replicas, pair = self._replicas, {host.index: other.index, other.index: host.index}
         replicas |= {to: replicas[index] for index, to in pair.items()}
-        self._unsafe = {pair.get(index, index): None for index in self._unsafe}
+        self._may_lose_data = {pair.get(index, index): None for index in self._may_lose_data}
 
-    def _survived(self, host: Host, before: Replica, found: CausalContext, now: int) -> None:
-        limit = (now if before.ended is None else before.ended) - DURABLE_AFTER
-        safe = [context for at, context in before.seen if at <= limit]
-        lost = [*safe[-1].beyond(found)] if safe else []
+    def _check_durability(
+        self, host: Host, before: Replica, found: CausalContext, now: int
+    ) -> None:
+        limit = (now if before.exited_at is None else before.exited_at) - DURABLE_AFTER_NS
+        durable = [context for at, context in before.past_contexts if at <= limit]
+        lost = [*durable[-1].beyond(found)] if durable else []
         self._report.checked("durable")
         if lost:
-            self._report("durable", host.name, now, f"after a crash it lacks {self.words(lost)}")
+            self._report("durable", host.name, now, f"a crash lost {self.words(lost)}")
 
-    def wrote(self, host: Host, peer: Peer, now: int) -> None:
-        """A user changed data: add each new event to the model."""
+    def on_write(self, host: Host, peer: Peer, now: int) -> None:
+        """Add the new local updates of a process to the model."""
         store, replica = peer.store, self._replicas[host.index]
         log = store.log.get(store.replica, {})
         if replica.counted + 1 not in log:
-            self._report("one-dot", host.name, now, "a change has no dot of its own")
+            self._report("one-dot", host.name, now, "a write did not get a new dot")
         while (counter := replica.counted + 1) in log:
             replica.counted = counter
             dot, key = (store.replica, counter), log[counter]
@@ -158,103 +165,131 @@ class DataChecker:
             seen = union(store.context, store.ahead(key))
             dots = self._by_key.setdefault(key, [])
             origin = self._exemptions.origin(host, dot, now)
-            event = Happened(key, write, seen, len(dots), _end_of(write, store, now), origin)
+            update = Update(
+                key, write, seen, len(dots), _earliest_expiry(write, store, now), origin
+            )
             self._exemptions.updates += 1
             self._report.checked("one-dot")
-            if self._events.setdefault(dot, event) is not event:
-                self._report("one-dot", host.name, now, f"{self.word(dot)} exists twice")
+            if self._updates.setdefault(dot, update) is not update:
+                self._report("one-dot", host.name, now, f"{self.describe_dot(dot)} exists twice")
                 continue
             dots.append(dot)
-            self._sealing.mark(parse_key(key)[0])
+            self._encryption.add_marker(parse_key(key)[0])
             if write is not None:
-                self._sealing.mark(write[3])
-            self._lanes.wrote(store, key, write, origin)
+                self._encryption.add_marker(write[3])
+            self.lanes.on_write(store, key, write, origin)
 
     # Comparing a store with the model.
 
-    def stepped(self, host: Host, peer: Peer, now: int) -> None:
+    def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Check the keys that changed in the last step of a process."""
         replica, store = self._replicas[host.index], peer.store
-        self._lanes.stepped(host, peer, now)
+        self.lanes.on_step(host, peer, now)
         dropped = [key for key in replica.hidden if key not in store.entries]
         replica.touched.update(dict.fromkeys(dropped))
         replica.hidden = dict(store.ends.hidden)
         if store.version == replica.version and not dropped:
             return
         if store.comparer.progress is not None and store.comparer.progress.known is not None:
-            replica.told.merge(store.comparer.progress.known)
+            replica.range_sync_context.merge(store.comparer.progress.known)
         context = store.context.copy()
-        self._look_at_all(host, replica, context, now)
+        self._check_changed_keys(host, replica, context, now)
         replica.version = store.version
-        replica.seen.append((now, context))
-        while len(replica.seen) > 1 and replica.seen[1][0] <= now - DURABLE_AFTER:
-            replica.seen.popleft()
-        self.batches.look(host, peer, now)
-        events = sum(high - low + 1 for _, low, high in context.spans())
-        if events % (1 + events // DENSE) == 0 and not is_syncing(store):
-            self._compare(host, peer, context, now)
+        replica.past_contexts.append((now, context))
+        while (
+            len(replica.past_contexts) > 1 and replica.past_contexts[1][0] <= now - DURABLE_AFTER_NS
+        ):
+            replica.past_contexts.popleft()
+        self.batches.check(host, peer, now)
+        updates = sum(high - low + 1 for _, low, high in context.spans())
+        if updates % (1 + updates // DIGEST_SAMPLING_THRESHOLD) == 0 and not is_syncing(store):
+            self._check_digest(host, peer, context, now)
 
-    def _look_at_all(self, host: Host, replica: Replica, context: CausalContext, now: int) -> None:
-        """Check every touched key."""
+    def _check_changed_keys(
+        self, host: Host, replica: Replica, context: CausalContext, now: int
+    ) -> None:
+        """Check every changed key, and report a shrinking causal context."""
         self._report.checked("grows")
         if not context.covers(replica.context):
             lost = self.words([*replica.context.beyond(context)])
             self._report("grows", host.name, now, f"the causal context has lost {lost}")
         for key in replica.touched:
-            self._look(host, replica, key, context, now)
+            self._check_key(host, replica, key, context, now)
         replica.touched.clear()
         replica.context = context
 
-    def _look(
+    def _check_key(
         self, host: Host, replica: Replica, key: bytes, context: CausalContext, now: int
     ) -> None:
-        """Check the writes under a key, and those that are no longer there."""
+        """Check the live and the removed writes under `key`."""
         before = replica.live.get(key, ())
         entry = replica.live[key] = replica.store.entries.get(key, ())
         self._report.checked("authored", "gone", "kept")
         for write in entry:
             dot = write[1], write[2]
-            event = self._events.get(dot)
-            if event is None:
-                self._report("authored", host.name, now, f"{self.word(dot)}: {write!r:.80}")
-            elif event.key != key or not same(event.write, write):
-                detail = f"{self.word(dot)} is {write!r:.60} here, and was {event.write!r:.60}"
+            update = self._updates.get(dot)
+            if update is None:
+                self._report(
+                    "authored",
+                    host.name,
+                    now,
+                    f"{self.describe_dot(dot)} was never written: {write!r:.80}",
+                )
+            elif update.key != key or not same(update.write, write):
+                detail = (
+                    f"{self.describe_dot(dot)} is {write!r:.60} here, expected {update.write!r:.60}"
+                )
                 self._report("one-dot", host.name, now, detail)
-            elif (killer := self._killer(event, dot, context)) is not None:
-                detail = f"{self.word(dot)} lives, though {self.word(killer)} replaced it"
+            elif (replacement := self._replaced_by(update, dot, context)) is not None:
+                detail = (
+                    f"{self.describe_dot(dot)} is still live, "
+                    f"but was replaced by {self.describe_dot(replacement)}"
+                )
                 if not self._is_exempt(key, now):
                     self._report("gone", host.name, now, detail)
             elif dot in replica.context and dot not in dots_of(before):
-                detail = f"{self.word(dot)}, deleted here, came back"
+                detail = f"{self.describe_dot(dot)} reappeared after it was removed here"
                 if not self._is_exempt(key, now):
                     self._report("gone", host.name, now, detail)
         ahead = replica.store.ahead(key)
         known = union(context, ahead) if ahead else context
-        told = union(known, replica.told) if replica.told else known
+        known_removals = (
+            union(known, replica.range_sync_context) if replica.range_sync_context else known
+        )
         live = dots_of(entry)
-        gone = [dot for dot in dots_of(before) if dot not in live]
-        for dot in (*gone, *self._arrived(replica, key, context)):
-            event = self._events.get(dot)
-            if event is None or event.write is None or dot in live or self._is_over(event, now):
+        removed = [dot for dot in dots_of(before) if dot not in live]
+        for dot in (*removed, *self._newly_seen_dots(replica, key, context)):
+            update = self._updates.get(dot)
+            if (
+                update is None
+                or update.write is None
+                or dot in live
+                or self._has_expired(update, now)
+            ):
                 continue
-            kind = replica.store.schema.leaf_type(event.key)
-            if dot in replica.store._floor and not kind.visible((event.write,)):
-                continue  # a tombstone that went when all had seen it
-            if self._killer(event, dot, told) is None and self._shows(replica, key, known, now):
-                has_ttl = event.until is not None
+            kind = replica.store.schema.leaf_type(update.key)
+            if dot in replica.store._floor and not kind.visible((update.write,)):
+                # The tombstone was garbage-collected after all members had seen it.
+                continue
+            if self._replaced_by(update, dot, known_removals) is None and self._would_be_visible(
+                replica, key, known, now
+            ):
+                has_ttl = update.expires_at is not None
                 if self._is_exempt(key, now) or (
-                    has_ttl and self._exemptions.most_clocks_were_wrong(event.origin.at)
+                    has_ttl and self._exemptions.most_clocks_were_wrong(update.origin.at)
                 ):
                     continue
-                detail = f"{self.word(dot)} was seen, nothing replaced it, and it is not there"
+                detail = (
+                    f"{self.describe_dot(dot)} is missing, although it was seen and never replaced"
+                )
                 self._report("kept", host.name, now, detail)
 
     def _is_exempt(self, key: bytes, now: int) -> bool:
         """Return whether members may disagree about a key until they have repaired it."""
-        if key in self.damaged:
+        if key in self.damaged_keys:
             self._report.exempt("the entry was damaged in memory")
             return True
-        writes = [(self._events[dot], dot) for dot in self._by_key.get(key, ())]
+        writes = [(self._updates[dot], dot) for dot in self._by_key.get(key, ())]
         return any(
             self._exemptions.outlived_tombstone(put.origin, delete.origin, now)
             for delete, deleted in writes
@@ -276,110 +311,118 @@ class DataChecker:
         differing = [k for k in keys if not same(visible(store.entries, k), visible(other, k))]
         return bool(differing) and all(self._is_exempt(key, now) for key in differing)
 
-    def _shows(self, replica: Replica, key: bytes, context: CausalContext, now: int) -> bool:
-        """Whether a reader would see a leaf with all writes that live. A leaf that none sees goes
-        when all replicas have it; where it goes too early, a write that it hid comes back.
+    def _would_be_visible(
+        self, replica: Replica, key: bytes, context: CausalContext, now: int
+    ) -> bool:
+        """Return whether a reader would see `key` if all of its live writes were present.
+
+        An invisible leaf may be garbage-collected once all replicas have it. Collecting the leaf
+        too early makes a hidden write reappear, which is reported separately.
         """
-        events = [(dot, self._events[dot]) for dot in self._by_key.get(key, []) if dot in context]
+        updates = [(dot, self._updates[dot]) for dot in self._by_key.get(key, []) if dot in context]
         live = [
-            event.write
-            for dot, event in events
-            if event.write is not None
-            and self._killer(event, dot, context) is None
-            and not self._is_over(event, now)
+            update.write
+            for dot, update in updates
+            if update.write is not None
+            and self._replaced_by(update, dot, context) is None
+            and not self._has_expired(update, now)
         ]
         entry = tuple(sorted(live, reverse=True))
         return not entry or replica.store.schema.leaf_type(key).visible(entry)
 
-    def _is_over(self, event: Happened, now: int) -> bool:
-        """Whether the time to live of a write has passed, whatever clocks show."""
-        return event.until is not None and event.until <= now + self._exemptions.slack
+    def _has_expired(self, update: Update, now: int) -> bool:
+        """Return whether a write may have expired in true time, allowing for clock drift."""
+        return update.expires_at is not None and update.expires_at <= now + self._exemptions.slack
 
-    def _arrived(self, replica: Replica, key: bytes, context: CausalContext) -> list[Dot]:
-        """The events of a key that entered the context since the key was last checked."""
+    def _newly_seen_dots(self, replica: Replica, key: bytes, context: CausalContext) -> list[Dot]:
+        """Return the dots of `key` that have entered `context` since the key was last checked."""
         dots = self._by_key.get(key, [])
-        upto, unseen = replica.unseen.get(key, (0, []))
-        candidates = [*unseen, *dots[upto:]]
+        examined, unseen = replica.unseen.get(key, (0, []))
+        candidates = [*unseen, *dots[examined:]]
         replica.unseen[key] = len(dots), [dot for dot in candidates if dot not in context]
         return [dot for dot in candidates if dot in context]
 
-    def _killer(self, event: Happened, dot: Dot, context: CausalContext) -> Dot | None:
-        """The event in `context` that replaced this one: same key, and it had seen this one."""
-        dots = self._by_key[event.key]
-        for place in range(len(dots) - 1, event.place, -1):
-            other = dots[place]
-            if other in context and dot in self._events[other].seen:
+    def _replaced_by(self, update: Update, dot: Dot, context: CausalContext) -> Dot | None:
+        """Return the dot of a causally later update of the same key in `context`, or None."""
+        dots = self._by_key[update.key]
+        for position in range(len(dots) - 1, update.position, -1):
+            other = dots[position]
+            if other in context and dot in self._updates[other].seen:
                 return other
         return None
 
-    def _compare(self, host: Host, peer: Peer, context: CausalContext, now: int) -> None:
-        """Equal contexts must have equal digests, and the reverse, at any times in the run."""
-        seen = blake2b(repr([*context.spans()]).encode(), digest_size=16).digest()
+    def _check_digest(self, host: Host, peer: Peer, context: CausalContext, now: int) -> None:
+        """Check that equal contexts have equal digests and vice versa, across the whole run."""
+        context_hash = blake2b(repr([*context.spans()]).encode(), digest_size=16).digest()
         digest = peer.digest()
-        if seen not in self._by_context:
-            self._by_context[seen] = digest, host.name, dict(peer.store.entries)
-        expected, other, entries = self._by_context[seen]
+        if context_hash not in self._by_context:
+            self._by_context[context_hash] = digest, host.name, dict(peer.store.entries)
+        expected, other, entries = self._by_context[context_hash]
         self._report.checked("equal-state", "digest")
         if digest != expected and not self._differs_in_exempt_keys(peer.store, entries, now):
             detail = f"digest {digest}, but {expected} at {other} with the same causal context"
             self._report("equal-state", host.name, now, detail)
-        same, other = self._by_digest.setdefault(digest, (seen, host.name))
-        if same != seen:
-            detail = f"digest {digest}, as at {other} with another causal context"
+        first_hash, other = self._by_digest.setdefault(digest, (context_hash, host.name))
+        if first_hash != context_hash:
+            detail = f"digest {digest}, but {other} has the same digest with a different context"
             self._report("digest", host.name, now, detail)
 
-    def examine(self, host: Host, peer: Peer, now: int) -> None:
-        """Check all keys, changed or not."""
+    def check_all_keys(self, host: Host, peer: Peer, now: int) -> None:
+        """Check every key of a process, including the unchanged keys."""
         replica = self._replicas.get(host.index)
         if replica is not None and replica.store is peer.store and not host.paused:
             replica.touched.update(dict.fromkeys([*self._by_key, *peer.store.entries]))
-            self._look_at_all(host, replica, peer.store.context.copy(), now)
+            self._check_changed_keys(host, replica, peer.store.context.copy(), now)
 
-    def held(self, host: Host, peer: Peer, hosts: Sequence[Host], now: int) -> None:
-        """Check which changes a process believes others to hold: each other that is still in the
-        same boot must hold them.
+    def check_acks(self, host: Host, peer: Peer, hosts: Sequence[Host], now: int) -> None:
+        """Verify the acknowledgements recorded by `peer` against the stores of their senders.
+
+        Senders are skipped if they have restarted since.
         """
         seen = peer._replication._seen
         for other in hosts if seen else ():
-            context, there = seen.get(other.member), other.peer
+            context, other_peer = seen.get(other.member), other.peer
             known = peer._membership.get(other.member)
-            if context is None or known is None or there is None:
+            if context is None or known is None or other_peer is None:
                 continue
-            me = there._membership.me
+            me = other_peer._membership.me
             if (known.epoch, known.key) == (me.epoch, me.key):
                 self._report.checked("held")
-                lacks = [*context.beyond(there.store.context)]
-                if lacks:
-                    detail = f"it counts {other.name} as holding {self.words(lacks)}"
+                missing = [*context.beyond(other_peer.store.context)]
+                if missing:
+                    detail = (
+                        f"{other.name} is missing {self.words(missing)}, counted as acknowledged"
+                    )
                     self._report("held", host.name, now, detail)
 
-    # For messages.
+    # Formatting of violation details.
 
-    def word(self, dot: Dot) -> str:
-        """An event in words: its number, its process, and its key."""
-        event = self._events.get(dot)
-        about = "" if event is None else f" about {parse_key(event.key)[0]!r}"
-        return f"event {dot[1]} of {self._names.get(dot[0], dot[0])}{about}"
+    def describe_dot(self, dot: Dot) -> str:
+        """Describe an update by its counter, its process and its key."""
+        update = self._updates.get(dot)
+        key_label = "" if update is None else f" to {parse_key(update.key)[0]!r}"
+        return f"update {dot[1]} of {self._replica_labels.get(dot[0], dot[0])}{key_label}"
 
     def words(self, spans: list[tuple[str, int, int]]) -> str:
-        """Spans of events in words: how many of each process."""
+        """Describe `spans` as the number of updates from each process."""
         counts: dict[str, int] = {}
         for replica, low, high in spans:
-            process = self._names.get(replica, replica)
+            process = self._replica_labels.get(replica, replica)
             counts[process] = counts.get(process, 0) + high - low + 1
         return ", ".join(
-            f"{count} event{'s' * (count > 1)} of {process}" for process, count in counts.items()
+            f"{count} update{'s' * (count > 1)} of {process}" for process, count in counts.items()
         )
 
 
 def dots_of(entry: Entry) -> list[Dot]:
-    """The dots of the writes under a key."""
+    """Return the dots of the writes in `entry`."""
     return [(write[1], write[2]) for write in entry]
 
 
 def is_syncing(store: Store) -> bool:
-    """Whether a store has leaves of which its context does not tell yet: it compares all keys, or
-    was interrupted in that by a crash.
+    """Return whether `store` may have leaves that its causal context does not cover yet.
+
+    This is the case during a range sync, and after a crash has interrupted one.
     """
     return store.comparer.progress is not None or any(
         dot not in store.context
@@ -389,67 +432,71 @@ def is_syncing(store: Store) -> bool:
 
 
 ACCOUNT = "account "
-"""How the names of the counters begin between which users move amounts."""
+"""The name prefix of the counters between which random plans transfer amounts."""
 
 LEDGER = "ledger"
-"""The name of the map in which the latest amount that was moved stands twice, once negative."""
+"""The name of the map that records the latest transfer twice, as a debit and as a credit."""
 
 
-class Made(NamedTuple):
-    """A batch: its author, and its events with their keys."""
+class RecordedBatch(NamedTuple):
+    """A batch: its author, and the dot and key of each of its updates."""
 
     author: str
-    events: tuple[tuple[Dot, bytes], ...]
+    updates: tuple[tuple[Dot, bytes], ...]
 
 
 class BatchesChecker:
-    """Checks every member that is ready."""
+    """Checks that batches are atomic at every ready member."""
 
     def __init__(self, oracle: Oracle, report: Report) -> None:
         self._oracle = oracle
         self._report = report
-        self._made: list[Made] = []
-        self._open: dict[tuple[int, int], tuple[int, list[Made]]] = {}
-        """By host and boot: the number of batches that were looked at, and those of them that the
-        process has not seen yet."""
+        self._batches: list[RecordedBatch] = []
+        self._incomplete: dict[tuple[int, int], tuple[int, list[RecordedBatch]]] = {}
+        """For each process, the number of batches examined so far, and the incomplete batches."""
         self._cut_off: dict[tuple[int, int], None] = {}
-        """The processes that got ready because nobody was left to tell them the rest."""
+        """The processes that became ready with partial data because all sync partners failed."""
         self._accounts: dict[str, None] = {}
         self._values: dict[tuple[int, int], tuple[dict[str, LWWMap], dict[str, PNCounter]]] = {}
-        """By host and boot, the ledger and the accounts: to open a value is slow."""
+        """The open ledger and accounts of each process, cached because opening a value is slow."""
 
     def made(self, host: Host, store: Store, since: int) -> None:
-        """The events of a process after `since` are a batch."""
+        """Record the local updates of `store` after the counter `since` as one batch."""
         log, last = store.log.get(store.replica, {}), store.context.last(store.replica)
-        events = [((store.replica, at), log[at]) for at in range(since + 1, last + 1)]
-        if len(events) > 1:
-            self._made.append(Made(host.name, tuple(events)))
+        updates = [((store.replica, at), log[at]) for at in range(since + 1, last + 1)]
+        if len(updates) > 1:
+            self._batches.append(RecordedBatch(host.name, tuple(updates)))
 
     def moves(self, *accounts: str) -> None:
-        """The users of a plan move amounts between these accounts, and note that in the ledger."""
+        """Register `accounts` as counters between which the plan transfers amounts."""
         self._accounts |= dict.fromkeys(accounts)
 
-    def look(self, host: Host, peer: Peer, now: int) -> None:
-        """Check what a member shows of each batch."""
-        if not self._made or not peer.readiness.ready:
+    def check(self, host: Host, peer: Peer, now: int) -> None:
+        """Report partial batches and unbalanced accounts at a ready member."""
+        if not self._batches or not peer.readiness.ready:
             return
         store, process = peer.store, (host.index, host.boots)
         if process in self._cut_off:
             return
-        known, waiting = self._open.get(process, (0, []))
-        left = []
+        known, waiting = self._incomplete.get(process, (0, []))
+        incomplete = []
         self._report.checked("whole")
-        for batch in (*waiting, *self._made[known:]):
-            seen = sum(dot in store.context or dot in store.ahead(key) for dot, key in batch.events)
-            if 0 < seen < len(batch.events) and peer.readiness.reason and not known:
-                self._cut_off[process] = None  # all others failed in the middle of a comparison
+        for batch in (*waiting, *self._batches[known:]):
+            seen = sum(
+                dot in store.context or dot in store.ahead(key) for dot, key in batch.updates
+            )
+            if 0 < seen < len(batch.updates) and peer.readiness.reason and not known:
+                # All other members failed in the middle of a range sync.
+                self._cut_off[process] = None
                 return
-            if seen < len(batch.events):
-                left.append(batch)
-            if 0 < seen < len(batch.events):
-                detail = f"{seen} of {len(batch.events)} events of a batch of {batch.author}"
+            if seen < len(batch.updates):
+                incomplete.append(batch)
+            if 0 < seen < len(batch.updates):
+                detail = (
+                    f"only {seen} of {len(batch.updates)} updates in a batch from {batch.author}"
+                )
                 self._report("whole", host.name, now, detail)
-        self._open[process] = len(self._made), left
+        self._incomplete[process] = len(self._batches), incomplete
         if not self._accounts:
             return
         ledger, accounts = self._values.setdefault(process, ({}, {}))
@@ -458,18 +505,18 @@ class BatchesChecker:
         if LEDGER not in ledger:
             ledger[LEDGER] = peer.open_value(LEDGER, LWWMap)
         total = sum(account.value for account in accounts.values())
-        noted = sum(ledger[LEDGER].values())
+        ledger_total = sum(ledger[LEDGER].values())
         places = (Place(PNCounter.NAME, name) for name in accounts)
-        if noted or (total and not any(map(self._oracle.may_have_lost_increments, places))):
-            detail = f"what was moved adds up to {total}, and to {noted} in the ledger"
+        if ledger_total or (total and not any(map(self._oracle.may_have_lost_increments, places))):
+            detail = f"the accounts add up to {total} and the ledger to {ledger_total}, expected 0"
             self._report("whole", host.name, now, detail)
 
 
-def _end_of(write: Write | None, store: Store, now: int) -> int | None:
-    """Return the earliest virtual time at which a write of this moment may expire, if it does.
+def _earliest_expiry(write: Write | None, store: Store, now: int) -> int | None:
+    """Return the earliest virtual time at which a new write may expire, or None without a TTL.
 
-    A writer whose clock is behind assigns too early an expiry. It writes the entry again when it
-    learns the cluster time, and the oracle checks that.
+    A writer whose clock is behind assigns an expiry that is too early. The writer corrects the
+    entry after learning the cluster time, and the oracle checks the correction.
     """
     if write is None or type(write[3]) not in ENDING:
         return None

@@ -1,4 +1,4 @@
-"""Checks the datagrams on the wire: encrypted, each with its own nonce, and rejected if altered."""
+"""Checks that datagrams are encrypted, use unique nonces, and are rejected if modified."""
 
 from __future__ import annotations
 
@@ -8,103 +8,113 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 
-NONCES_MAX = 1 << 14
-"""The most nonces that are compared: minutes of a small cluster."""
+MAX_TRACKED_NONCES = 1 << 14
+"""Maximum number of recent nonces to check for reuse. This covers minutes in a small cluster."""
 
-MARKERS_MAX = 8
-"""Limit on the user texts that are searched for in every datagram: for speed."""
+MAX_MARKERS = 8
+"""Maximum number of application strings to search for in every datagram, to keep runs fast."""
 
-MARKER_BYTES_MIN = 6
-"""Least length of such a text: shorter ones would appear in ciphertext by chance."""
+MIN_MARKER_BYTES = 6
+"""Minimum length of a marker. Shorter strings would appear in ciphertext by chance."""
 
-WINDOW = 10 * SECOND
-"""Time over which the load of an idle cluster is measured; it must be idle for as long before."""
+IDLE_WINDOW_NS = 10 * SECOND
+"""The interval over which idle traffic is measured. The cluster must already have been idle for the
+same length of time.
+"""
 
-REFUSED = (*UNOPENED, "unpaired", "repeated")
-"""The reasons for which an altered datagram may be dropped."""
+REJECTION_REASONS = (*UNOPENED, "unpaired", "repeated")
+"""The drop reasons that count as rejecting a modified datagram."""
 
 QUIET_DATAGRAMS = 4
-"""Limit on the datagrams that an idle member sends per probe interval, on average: a probe, an
-answer, and as many again for attempts to reconnect to absent members.
+"""Maximum average number of datagrams that an idle member sends per probe interval: a probe, an
+ack, and two more for attempts to reconnect to absent members.
 """
 
 
 class SealingChecker:
-    """Checks every datagram that is sent, and the altered ones where they arrive."""
+    """Checks every outgoing datagram, and the handling of every modified datagram."""
 
     def __init__(self, members: int, report: Report) -> None:
         self._members = members
         self._report = report
         self._markers: dict[bytes, None] = {}
         self._nonces: dict[bytes, tuple[str, int]] = {}
-        """The latest nonces, with the process that sealed with each."""
-        self._altered: dict[bytes, None] = {}
-        self._handed: dict[tuple[int, int], int] = {}  # altered ones, by host and boot
-        self._begun = self._sent = 0
+        """The process behind each of the most recent nonces."""
+        self._modified: dict[bytes, None] = {}
+        # The number of modified datagrams that each process has received.
+        self._modified_received: dict[tuple[int, int], int] = {}
+        self._window_start = self._sent_in_window = 0
         self._previous = b""
         self.busy = 0
-        """The last time that something happened for which members send more datagrams."""
+        """The time of the latest activity that justifies more than idle traffic."""
 
-    def mark(self, text: object) -> None:
-        """Remember a text that a user wrote: it must not be readable on the wire."""
-        data = text.encode() if isinstance(text, str) else text
-        if not isinstance(data, bytes) or len(data) < MARKER_BYTES_MIN:
+    def add_marker(self, value: object) -> None:
+        """Remember a string written by an application, which must never appear on the wire."""
+        data = value.encode() if isinstance(value, str) else value
+        if not isinstance(data, bytes) or len(data) < MIN_MARKER_BYTES:
             return
-        if len(self._markers) < MARKERS_MAX:
+        if len(self._markers) < MAX_MARKERS:
             self._markers[data] = None
 
     def sent(self, host: Host, datagram: bytes, now: int, *, calm: bool) -> None:
-        """A process sends a datagram."""
+        """Check an outgoing datagram for plaintext and nonce reuse, and count it as traffic."""
         for marker in self._markers:
             if marker in datagram:
                 self._report("secret", host.name, now, f"{marker!r} is readable in a datagram")
-        # A notice only quotes a nonce, and a member with two addresses gets a datagram at both.
+        # Two repetitions of a nonce are legitimate: a decryption-failure notice echoes the nonce of
+        # the request, and the same datagram is sent to both addresses of a member.
         if datagram is not self._previous and decode_notice(datagram) is None:
-            self._used(nonce_of(datagram), host, now)
+            self._check_nonce(nonce_of(datagram), host, now)
         self._previous = datagram
-        self._sent += 1
+        self._sent_in_window += 1
         checks = self._report.checks
         checks["nonce"] += 1
         checks["secret"] += len(self._markers)
-        if now >= self._begun + WINDOW:
-            self._load(host, now, calm=calm)
+        if now >= self._window_start + IDLE_WINDOW_NS:
+            self._check_idle_traffic(host, now, calm=calm)
 
-    def _used(self, nonce: bytes, host: Host, now: int) -> None:
-        """A process seals with this nonce."""
+    def _check_nonce(self, nonce: bytes, host: Host, now: int) -> None:
         process = host.name, host.boots
-        before = self._nonces.get(nonce)
-        if before is not None:
-            detail = f"a nonce of {before[0]} in boot {before[1]} is used again by {process[0]}"
+        previous = self._nonces.get(nonce)
+        if previous is not None:
+            detail = f"a nonce of {previous[0]} in boot {previous[1]} is reused by {process[0]}"
             self._report("nonce", host.name, now, f"{detail} in boot {process[1]}")
         self._nonces[nonce] = process
-        if len(self._nonces) > NONCES_MAX:
+        if len(self._nonces) > MAX_TRACKED_NONCES:
             del self._nonces[next(iter(self._nonces))]
 
-    def _load(self, host: Host, now: int, *, calm: bool) -> None:
-        """Check the load of a cluster that is idle and had no faults."""
+    def _check_idle_traffic(self, host: Host, now: int, *, calm: bool) -> None:
+        """Check the traffic in the past window if the cluster was idle and has had no faults."""
         assert host.peer is not None
         interval = host.peer._timing.probe_interval
-        most = QUIET_DATAGRAMS * self._members * (1 + (now - self._begun) // interval)
-        if calm and self.busy + WINDOW < self._begun and self._sent > most:
-            seconds = (now - self._begun) / SECOND
-            detail = f"{self._members} members sent {self._sent} datagrams in {seconds:.1f} s"
+        limit = QUIET_DATAGRAMS * self._members * (1 + (now - self._window_start) // interval)
+        if (
+            calm
+            and self.busy + IDLE_WINDOW_NS < self._window_start
+            and self._sent_in_window > limit
+        ):
+            seconds = (now - self._window_start) / SECOND
+            detail = (
+                f"{self._members} members sent {self._sent_in_window} datagrams in {seconds:.1f} s"
+            )
             self._report("quiet", host.name, now, detail)
-        self._begun, self._sent = now, 0
+        self._window_start, self._sent_in_window = now, 0
 
     def altered(self, datagram: bytes) -> None:
-        """The network altered a datagram, and is about to deliver it."""
-        if decode_notice(datagram) is None:  # a notice is not sealed: any host can make one
-            self._altered[datagram] = None
+        """Record a modified datagram just before its delivery."""
+        # Decryption-failure notices are not authenticated, so any host can forge them.
+        if decode_notice(datagram) is None:
+            self._modified[datagram] = None
 
     def received(self, host: Host, peer: Peer, datagram: bytes, now: int) -> None:
-        """A process handled a datagram."""
-        if datagram not in self._altered:
+        """Report a process that has accepted a modified datagram."""
+        if datagram not in self._modified:
             return
         process = host.index, host.boots
-        handed = self._handed[process] = self._handed.get(process, 0) + 1
+        received = self._modified_received[process] = self._modified_received.get(process, 0) + 1
         self._report.checked("sealed")
         dropped = peer.statistics().dropped
-        refused = sum(dropped.get(reason, 0) for reason in REFUSED)
-        if refused < handed:
-            detail = f"{handed} altered datagrams arrived, {refused} were rejected"
+        rejected = sum(dropped.get(reason, 0) for reason in REJECTION_REASONS)
+        if rejected < received:
+            detail = f"{received} modified datagrams arrived, but only {rejected} were rejected"
             self._report("sealed", host.name, now, detail)

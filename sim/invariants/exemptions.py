@@ -1,8 +1,8 @@
-"""The exceptions that `docs/guarantees.md` makes, and the facts of a run that trigger them.
+"""The exceptions listed in `docs/guarantees.md`, and the facts about a run that trigger them.
 
-No checker decides by itself that a promise does not apply. It asks this module about one write or
-one value. Each question corresponds to a sentence in the guarantees, and a sweep reports how often
-each exception was granted.
+When a checker finds a questionable write or value, it asks this module whether a documented
+exception applies. Each predicate corresponds to a sentence in the guarantees, and a sweep reports
+how often each exemption was granted.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 
-SAMPLE_INTERVAL = SECOND // 100
-"""The interval between two samples of the whole cluster, per pair of members."""
+SAMPLE_INTERVAL_NS = SECOND // 100
+"""The base interval between cluster samples. It is scaled by the square of the cluster size."""
 
-DURABLE_AFTER = SECOND
-"""The maximum time until a write is safe on a healthy disk."""
+DURABLE_AFTER_NS = SECOND
+"""Maximum time until a write is durable on a healthy disk."""
 
 
 @dataclass(slots=True, eq=False)
@@ -37,18 +37,22 @@ class Boot:
     host: Host
     peer: Peer
     directory: object | None
-    """The identity of its data directory, which copies share. None without a directory."""
+    """The identity of the data directory, which its clones share. None if there is no disk."""
     started: int
     listed_at: list[int] = field(default_factory=list)
-    """The times at which all other members listed it, or the crashed process before it."""
+    """The times at which all other members listed this process or its crashed predecessor."""
     stepped_at: int = 0
     peak_wall: int = 0
-    """The latest time that its wall clock has shown."""
+    """The highest reading of the process's wall clock."""
     exited: int | None = None
     has_left: bool = False
     lost_power: bool = False
     was_forced_out: bool = False
     has_faulty_disk: bool = False
+    has_paused_write: bool = False
+    """Whether its application wrote during a pause that has not ended yet."""
+    resumed_at: int = 0
+    """The end of the latest pause with a write, which could not be saved before that time."""
 
 
 class Origin(NamedTuple):
@@ -80,17 +84,17 @@ class Exemptions:
         self._last_in: dict[object, Boot] = {}
         """The latest process in each data directory."""
         self._peaks: list[int] = []
-        """The latest wall time of each process that has exited."""
+        """The highest wall clock reading of each process that has exited."""
         self._exits_without_disk = False
-        """Whether a process exited of which no data directory may have a record."""
+        """Whether a process has exited that may not be recorded in any data directory."""
         self._samples: list[Sample] = []
         self._next_sample = 0
         self.updates = 0
         self._copies_restored: list[int] = []
         self._blank_starts: list[int] = []
-        """The times at which a process started without the memory of the previous one."""
+        """The times at which a process started without the state of its predecessor."""
         self.copied: set[object] = set()
-        """The data directories of which a copy was started."""
+        """The data directories for which a process has been started from a copy."""
         self._parked: list[tuple[int, set[object]]] = []
         """For each graceful stop, its time and the directories that guard the parked lanes."""
         self.wrong_clocks: dict[int, int] = {}
@@ -98,10 +102,10 @@ class Exemptions:
         self._most_clocks_wrong_until = -1
         self._unnoticed_sleep = self._slept = 0
 
-    # Facts.
+    # Facts about the run.
 
-    def booted(self, host: Host, peer: Peer, now: int) -> None:
-        """Record that a process started."""
+    def on_start(self, host: Host, peer: Peer, now: int) -> None:
+        """Record the start of a process."""
         directory = None if host.diskless else host.disk.identity
         boot = self.boots[host.index] = Boot(host, peer, directory, now)
         boot.has_faulty_disk = not host.disk.is_healthy
@@ -118,17 +122,17 @@ class Exemptions:
                 self.restored_copy(now)
         host.disk.is_copy = False
 
-    def exited(self, host: Host, now: int) -> None:
-        """Record that the process of a host crashed or left."""
+    def on_exit(self, host: Host, now: int) -> None:
+        """Record the crash or graceful exit of the process on `host`."""
         boot = self.boots.get(host.index)
         if boot is not None and boot.exited is None:
             boot.exited, boot.lost_power = now, not host.powered
             self._peaks.append(boot.peak_wall)
-            is_young = boot.lost_power and now - boot.started <= DURABLE_AFTER
+            is_young = boot.lost_power and now - boot.started <= DURABLE_AFTER_NS
             self._exits_without_disk |= boot.directory is None or boot.has_faulty_disk or is_young
 
     def leaves(self, host: Host, now: int) -> None:
-        """Record that a process begins to leave, and may park its counter lanes."""
+        """Record the start of a graceful leave, which may park the process's counter lanes."""
         boot = self.boots[host.index]
         boot.has_left = True
         # A wrong clock can make a member think that another left more than an hour ago.
@@ -140,43 +144,45 @@ class Exemptions:
         guards = {d for d, last in self._last_in.items() if last.peer._membership.me.key in keys}
         self._parked.append((now, guards))
 
-    def forced_out(self, member: str) -> None:
-        """Record that an operator forced a member to leave, or expelled it."""
+    def on_forced_leave(self, member: str) -> None:
+        """Record the forced leave or expulsion of `member` by an operator."""
         for boot in self.boots.values():
             boot.was_forced_out |= boot.peer.name == member
 
     def disk_failed(self, host: Host) -> None:
-        """Record that the disk of a host no longer saves writes in time."""
+        """Mark the disk of `host` as unable to persist writes in time."""
         if host.index in self.boots:
             self.boots[host.index].has_faulty_disk = True
 
     def restored_copy(self, now: int) -> None:
-        """Record that a backup or a copy of a data directory entered the cluster."""
+        """Record the arrival of a backup or a cloned data directory in the cluster."""
         self._copies_restored.append(now)
 
     def slept(self, duration: int) -> None:
-        """Record that both clocks of a host jumped ahead."""
+        """Record a forward jump of both clocks of a host, as after a suspend."""
         self._slept += duration
         self._unnoticed_sleep += duration if duration <= SLEPT else 0
 
-    def stepped(self, host: Host, peer: Peer, now: int) -> None:
+    def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Record the clock of a process after a step, and sample the cluster when that is due."""
         boot = self.boots[host.index]
+        if boot.has_paused_write and not host.paused:
+            boot.has_paused_write, boot.resumed_at = False, now
         boot.stepped_at, boot.peak_wall = now, max(boot.peak_wall, host.clocks.wall())
         if abs(host.clocks.error) > STEP // 2:
             self.wrong_clocks[host.index] = now
         if self.wrong_clocks and now > self._most_clocks_wrong_until and peer.readiness.ready:
-            # A process relies on a reading of another clock until it asks again.
+            # A process keeps using a remote clock reading until it requests a new reading.
             since = max(boot.started, now - EVEN_FOR)
             wrong = {self._hosts[i].member for i, at in self.wrong_clocks.items() if at >= since}
             expected = {*peer._quorum.known_names(), peer.name}
             if 2 * len(wrong & expected) > len(expected):
-                self._most_clocks_wrong_until = now + SAMPLE_INTERVAL
+                self._most_clocks_wrong_until = now + SAMPLE_INTERVAL_NS
         if now >= self._next_sample and self.updates:
             self._sample(now)
 
     def _sample(self, now: int) -> None:
-        self._next_sample = now + SAMPLE_INTERVAL * len(self._hosts) ** 2
+        self._next_sample = now + SAMPLE_INTERVAL_NS * len(self._hosts) ** 2
         boots = [b for b in self.boots.values() if b.exited is None or b.directory is not None]
         contexts = [boot.peer.store.context for boot in boots]
         everywhere = reduce(CausalContext.common, contexts, contexts[0].copy())
@@ -188,17 +194,19 @@ class Exemptions:
 
     def origin(self, host: Host, dot: Dot, now: int) -> Origin:
         """Return the origin of a write that the process of `host` has just made."""
-        if abs(host.clocks.error) > STEP // 2:  # a paused process writes without taking a step
+        # A paused process can write without taking a step, so check its clock here too.
+        if abs(host.clocks.error) > STEP // 2:
             self.wrong_clocks[host.index] = now
         if not self._samples:
             self._sample(now)
+        self.boots[host.index].has_paused_write |= host.paused
         return Origin(self.boots[host.index], now, dot)
 
     # Clocks.
 
     @property
     def slack(self) -> int:
-        """How much earlier than on time an entry may expire, given the drift of the clocks."""
+        """The maximum time by which an entry may expire early because of clock drift."""
         drifted = sum(host.clocks.drifted for host in self._hosts)
         return 2 * STEP + drifted + self._unnoticed_sleep
 
@@ -211,7 +219,7 @@ class Exemptions:
         peak = max(wall, self.boots[host.index].peak_wall if host.index in self.boots else 0)
         bound = peak + MAX_DRIFT_NS
         peaks = (*self._peaks, *(boot.peak_wall for boot in self.boots.values()))
-        # A clock that was far ahead was too far ahead to follow during the whole run.
+        # Ignore clocks that were too far ahead to be followed at any time during the run.
         near = [min(each, bound) for each in peaks if each <= bound + host.clocks.elapsed]
         return wall, max([peak, *near]) + SECOND // 1000
 
@@ -226,12 +234,15 @@ class Exemptions:
         boot = write.boot
         if boot.exited is None:
             return boot.host in survivors
-        saved = boot.stepped_at - write.at > DURABLE_AFTER and not boot.has_faulty_disk
+        saved = (
+            boot.stepped_at - max(write.at, boot.resumed_at) > DURABLE_AFTER_NS
+            and not boot.has_faulty_disk
+        )
         directories = [host.disk.identity for host in survivors if not host.diskless]
         return saved and boot.directory in directories and boot.directory not in self.copied
 
     def outlived_tombstone(self, put: Origin, delete: Origin, now: int) -> bool:
-        """Return whether a put may have arrived after a concurrent delete was forgotten."""
+        """Return whether `put` may have arrived after the tombstone of `delete` was collected."""
         boot, timing = put.boot, put.boot.peer._timing
         listed = [at for at in boot.listed_at if at <= min(put.at, delete.at)]
         if self._grant("the writer was unknown", not listed or boot.started > delete.at):
@@ -245,7 +256,7 @@ class Exemptions:
         is_given_up = boot.was_forced_out or absent >= min(stability.ENDED_FOR, timing.reap_after)
         latest = self._last_in.get(boot.directory)
         is_lost = latest is not None and put.dot not in latest.peer.store.context
-        is_recent = boot.stepped_at - put.at <= DURABLE_AFTER and boot.lost_power
+        is_recent = boot.stepped_at - put.at <= DURABLE_AFTER_NS and boot.lost_power
         is_rolled_back = has_exited and (is_recent or boot.has_faulty_disk or is_lost)
         copies = [at for at in self._copies_restored if put.at <= at <= spread.at]
         blank = [at for at in self._blank_starts if listed[-1] <= at <= spread.at]
@@ -262,9 +273,10 @@ class Exemptions:
         )
 
     def lanes_were_shared(self, last_change: int) -> bool:
-        """Return whether a counter that last changed at this time may have lost increments.
+        """Return whether a counter that was last changed at `last_change` may have lost increments.
 
-        This is the one exception of counters: all acceptors of a parked lane ran from two copies.
+        Counters are exact with a single exception: the data directories of all acceptors of a
+        parked lane were cloned.
         """
         shared = any(
             at <= last_change and guards and guards <= self.copied for at, guards in self._parked

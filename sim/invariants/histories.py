@@ -1,8 +1,9 @@
 """The history of one counter, register, set element or map key, and the values that it allows.
 
-Sets of operations are bit masks over the positions in a history. A receipt proves that a member
-has an operation. But the effect of an operation can also arrive within a later one, so every
-question has two answers: what is certain, and what is possible.
+A set of operations is a bit mask over their positions in the history. A receipt proves that a
+member has an operation, but the effect of an operation can also arrive as part of a later
+operation. Every result is therefore a pair of bounds: the operations that are certain, and the
+operations that are possible.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ ABSENT = object()
 
 
 class Effect(Enum):
-    """What an operation does."""
+    """The kind of change that an operation makes."""
 
     ADD = auto()
     """Adds an amount to a counter."""
@@ -38,13 +39,13 @@ class Seen(NamedTuple):
 
 @dataclass(slots=True)
 class Operation:
-    """One operation of a client on one history."""
+    """A client operation in a history."""
 
     effect: Effect
     value: Any
     origin: Origin
     seen: Seen
-    """What the client's member had at the time."""
+    """The operations known to the client's member at the time."""
     timestamps: tuple[int, int] = (0, 0)
     """The bounds of the timestamp that orders concurrent writes."""
     expiry: int | None = None
@@ -54,13 +55,13 @@ class Operation:
 
 
 class Timeline(NamedTuple):
-    """What is known about the time of a read."""
+    """Bounds on the time of a read."""
 
     earliest: float
     latest: float
-    """Clocks may differ a little, so an entry expires at some time between these two."""
+    """Clocks may differ slightly, so a member's time is anywhere from `earliest` to `latest`."""
     has_wrong_clocks: bool
-    """Whether writers may have written their entries again, to adjust the expiry to a new time."""
+    """Whether writers may have rewritten entries to correct their expiry after a clock change."""
 
 
 class History:
@@ -69,10 +70,10 @@ class History:
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self.exemption = ""
-        """The reason why the guarantees allow any value here, if there is one."""
+        """The reason why the guarantees allow any value here. Empty if there is no such reason."""
 
     def seen(self, complete: int, partial: int) -> Seen:
-        """Return what a member has, given its receipts for whole operations and for parts."""
+        """Return the operations that a member has seen, given its complete and partial receipts."""
         possible = complete | partial
         for bit, operation in reversed([*self._numbered()]):
             if possible & bit:
@@ -96,10 +97,10 @@ class History:
         return Seen(seen.certain & ~maybe_dead, seen.possible & ~dead)
 
     def _with_rewrites(self, live: Seen) -> Seen:
-        """Return the survivors if each write with a TTL may have been written again.
+        """Return the survivors, assuming that each write with a TTL may have been rewritten.
 
-        The copy keeps its timestamp. It replaces the concurrent writes that it beats, and survives
-        a concurrent removal.
+        A rewrite keeps the original timestamp. It replaces the concurrent writes that it beats, and
+        survives a concurrent removal.
         """
         certain, possible = live
         for bit, write in self._numbered():
@@ -128,7 +129,7 @@ class History:
         return f"{total}, plus any of {optional}" if optional else str(total)
 
     def concurrent_values(self, seen: Seen) -> tuple[list[Any], list[Any]]:
-        """Return the values that must be present side by side, and the values that may be."""
+        """Return the required concurrent values, and the allowed concurrent values."""
         live = self.survivors(seen)
         required, allowed = ([w.value for w in self._select(mask, Effect.WRITE)] for mask in live)
         return required, allowed
@@ -139,14 +140,16 @@ class History:
         """Yield the values that a last-writer-wins key may have.
 
         Args:
-            seen: What the reader has.
-            time: When it reads.
-            is_late: Tells whether a put may have arrived after a delete was forgotten.
+            seen: The operations that the reader has seen.
+            time: Bounds on the time of the read.
+            is_late: Returns whether a put may have arrived after a delete was garbage-collected.
         """
         live = self.survivors(seen)
         if time.has_wrong_clocks:
             live = self._with_rewrites(live)
-        certain = [w for w in self._select(live.certain, Effect.WRITE) if _lasts(w, time.latest)]
+        certain = [
+            w for w in self._select(live.certain, Effect.WRITE) if _is_live_until(w, time.latest)
+        ]
         if not certain:
             yield ABSENT
         beaten = []
@@ -174,7 +177,7 @@ class History:
         return (each for bit, each in self._numbered() if mask & bit and each.effect is effect)
 
 
-def _lasts(write: Operation, until: float) -> bool:
+def _is_live_until(write: Operation, until: float) -> bool:
     """Return whether a write is certain not to expire before `until`."""
     # A writer corrects an early expiry when it learns the cluster time, unless it exits first.
     if write.assigned_expiry is not None and write.origin.boot.exited is not None:

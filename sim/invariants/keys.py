@@ -1,6 +1,6 @@
-"""Checks the keyrings: those of members that stay become one, and whoever was expelled stays out.
+"""Checks that the keyrings of the remaining members converge, and that expelled members stay out.
 
-The checker knows what no operator can: which secrets an expelled process holds.
+Unlike an operator, the checker can see which secrets an expelled process holds.
 """
 
 from __future__ import annotations
@@ -20,37 +20,47 @@ class KeysChecker:
     def __init__(self, hosts: Sequence[Host], report: Report) -> None:
         self._hosts = hosts
         self._report = report
+        self.lied_about: set[str] = set()
+        """The members about which another member has lied."""
 
-    def look(self, host: Host, peer: Peer, now: int) -> None:
-        """Check a process that has heard of expulsions."""
+    def check(self, host: Host, peer: Peer, now: int) -> None:
+        """Report expelled members that `peer` lists as running, or that hold a valid secret."""
         ring = peer.keys.ring
-        out = expelled(ring)
-        if not out:
+        expelled = expelled_ids(ring)
+        if not expelled:
             return
         self._report.checked("expelled")
         for claim in peer._membership.claims():
-            if claim.state.running and member_id(claim.key) in out and claim.name != host.member:
-                self._report("expelled", host.name, now, f"{claim.name} is listed as running")
+            if (
+                claim.state.running
+                and member_id(claim.key) in expelled
+                and claim.name != host.member
+            ):
+                if claim.name in self.lied_about and claim.accuser:
+                    self._report.exempt("a member lied about an expelled member")
+                else:
+                    self._report("expelled", host.name, now, f"{claim.name} is listed as running")
         if ring.closed:
-            return  # a secret alone lets nobody in
+            # A closed keyring admits only listed members, so a leaked secret is harmless.
+            return
         for other in self._hosts:
-            thief = other.peer
-            if thief is None or member_id(thief._membership.me.key) not in out:
+            other_peer = other.peer
+            if other_peer is None or member_id(other_peer._membership.me.key) not in expelled:
                 continue
-            if {*thief.keys.ring.secrets, thief.keys.secret} & {*ring.secrets}:
-                detail = f"{other.name} is expelled here, and holds a secret that is valid here"
+            if {*other_peer.keys.ring.secrets, other_peer.keys.secret} & {*ring.secrets}:
+                detail = f"{other.name} is expelled, but still holds a valid secret"
                 self._report("expelled", other.name, now, detail)
 
-    def waiting(self, core: Collection[str]) -> Iterator[str]:
-        """In words: members of the core that have different keyrings."""
+    def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
+        """Describe the members of `core` whose keyrings have not converged yet."""
         first: tuple[str, Keyring] | None = None
         for host in self._hosts:
             if host.name in core and host.running and host.peer is not None:
                 name, ring = first = first or (host.name, host.peer.keys.ring)
                 if host.peer.keys.ring != ring:
-                    yield f"{host.name} has another keyring than {name}"
+                    yield f"{host.name} has a different keyring from {name}"
 
 
-def expelled(ring: Keyring) -> set[bytes]:
-    """The ids of the members that are out."""
+def expelled_ids(ring: Keyring) -> set[bytes]:
+    """Return the IDs of the members that `ring` expels."""
     return {expulsion.member for expulsion in ring.out} - ring.stay

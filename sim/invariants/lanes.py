@@ -1,8 +1,8 @@
 """Checks that each counter lane has one writer at a time.
 
-A broken rule of `coterie.gossip.replication.lanes` loses increments only in rare histories, which
-the oracle then notices. This checker notices the broken rule at its first write, so a sweep finds
-it much sooner.
+Breaking a rule of `coterie.gossip.replication.lanes` loses increments only in rare histories, and
+only then does the oracle notice. This checker detects the first write that breaks a rule, so a
+sweep finds the bug much sooner.
 """
 
 from __future__ import annotations
@@ -20,35 +20,38 @@ from coterie.sim.invariants.exemptions import Exemptions, Origin
 
 
 class LanesChecker:
-    """Follows the increments in every lane."""
+    """Tracks the increments in every lane."""
 
     def __init__(self, exemptions: Exemptions, report: Report) -> None:
         self._exemptions = exemptions
         self._report = report
+        self.is_purging = False
+        """Whether `erase` is removing stable tombstones, which it does in every lane."""
         self._latest: dict[str, Origin] = {}
         """The latest increment in each lane."""
         self._totals: dict[bytes, tuple[int, int]] = {}
         """The totals of each part after its latest increment."""
 
-    def wrote(self, store: Store, key: bytes, write: Write | None, origin: Origin) -> None:
-        """Check a write or a removal, if its key is a part of a counter."""
+    def on_write(self, store: Store, key: bytes, write: Write | None, origin: Origin) -> None:
+        """Check a write or a removal if `key` belongs to a part of a counter."""
         if store.schema.leaf_type(key) is not PNCounter or (write and not store.shown(key)):
-            return  # any member may reset a part
+            # Any member may reset a part, whether or not it owns the lane.
+            return
         *_, counter = walk(key, TYPES)
         lane = lane_of(key[counter.end :])
         self._report.checked("one-writer")
-        detail = self._other_owner(lane, store)
+        detail = "" if self.is_purging else self._other_owner(lane, store)
         if write is None:
             self._totals[key] = LIMIT, LIMIT
         else:
             detail = self._unseen_increment(lane, store) or detail
             self._latest[lane] = origin
             if self._is_reused(key, *write[3][:4]):
-                detail = "it uses the key of a part that was reset completely"
+                detail = "the writer reused the key of a completely reset part"
         if detail and not self._exemptions.lanes_were_shared(origin.at):
             self._report("one-writer", origin.boot.host.name, origin.at, detail)
 
-    def stepped(self, host: Host, peer: Peer, now: int) -> None:
+    def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Check that a process has seen all increments in the lanes that it owns."""
         for lane in peer._lanes._owned:
             detail = self._unseen_increment(lane, peer.store)
@@ -56,14 +59,14 @@ class LanesChecker:
                 self._report("one-writer", host.name, now, detail)
 
     def _unseen_increment(self, lane: str, store: Store) -> str:
-        """Return a description of an increment in `lane` that `store` lacks, or ""."""
+        """Describe an increment in `lane` that `store` has not seen, or return an empty string."""
         latest = self._latest.get(lane)
         if latest is None or latest.dot in store.context:
             return ""
-        return f"it has not seen an increment of {latest.boot.host.name} in its lane"
+        return f"the owner has not seen an increment by {latest.boot.host.name} in its lane"
 
     def _other_owner(self, lane: str, writer: Store) -> str:
-        """Return a description of another running process that increments in `lane`, or ""."""
+        """Describe another running process that writes to `lane`, or return an empty string."""
         for boot in self._exemptions.boots.values():
             store = boot.peer.store
             if (
@@ -72,7 +75,7 @@ class LanesChecker:
                 and store.lanes
                 and store.lanes.lane == lane
             ):
-                return f"it changes a part in the lane of {boot.host.name}"
+                return f"the writer changed a part in a lane owned by {boot.host.name}"
         return ""
 
     def _is_reused(self, key: bytes, up: int, down: int, up_reset: int, down_reset: int) -> bool:

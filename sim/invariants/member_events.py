@@ -1,8 +1,9 @@
-"""Compares the membership events that a process reports with its member table.
+"""Checks the membership events that a process reports against its member table.
 
-An application may keep its own list of members from the events alone. So the events must lead to
-the same list as the table: each is possible after the last event about that member, none comes
-twice, and the last one matches the table. This also shows when a member was dropped from the table.
+An application may build its own member list from the events alone, so the events must produce the
+same list as the table. Each event must be a valid transition from the previous event for that
+member, no event may be duplicated, and the latest event must match the table. The same comparison
+detects a member that is dropped from the table too early.
 """
 
 from __future__ import annotations
@@ -27,138 +28,154 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 
-THERE = ("alive", "suspect")
-GONE = ("failed", "left")
+RUNNING_STATES = ("alive", "suspect")
+GONE_STATES = ("failed", "left")
 
-FOLLOWS: dict[type[MemberEvent], tuple[str, ...]] = {
+ALLOWED_PREVIOUS_STATES: dict[type[MemberEvent], tuple[str, ...]] = {
     MemberSuspected: ("alive", "failed"),
     MemberRecovered: ("suspect", "failed"),
-    MemberUpdated: THERE,
-    MemberFailed: THERE,
-    MemberLeft: (*THERE, "failed"),
-    MemberJoined: GONE,
+    MemberUpdated: RUNNING_STATES,
+    MemberFailed: RUNNING_STATES,
+    MemberLeft: (*RUNNING_STATES, "failed"),
+    MemberJoined: GONE_STATES,
 }
-"""For each event: the states that the last event about the same boot of its member may have had."""
+"""For each event type, the states that the previous event for the same epoch may have reported."""
 
-SAYS: dict[type[MemberEvent], tuple[str, ...]] = {
+ALLOWED_STATES: dict[type[MemberEvent], tuple[str, ...]] = {
     MemberSuspected: ("suspect",),
     MemberRecovered: ("alive",),
-    MemberUpdated: THERE,  # large tags may arrive after their member became a suspect
+    # Large tags may arrive after their member has become a suspect.
+    MemberUpdated: RUNNING_STATES,
     MemberFailed: ("failed",),
     MemberLeft: ("left",),
-    MemberJoined: THERE,
+    MemberJoined: RUNNING_STATES,
 }
-"""For each event: the states that its member may have. A new member may be a suspect of others."""
+"""For each event type, the member's allowed states. A new member may already be a suspect."""
 
-BEGINS = (MemberJoined, MemberFailed, MemberLeft)
-"""Events that may be the first about a new boot."""
+EPOCH_START_EVENTS = (MemberJoined, MemberFailed, MemberLeft)
+"""The event types that may be the first for a new epoch."""
 
-UNTOLD = {("left", "failed")}
-"""Pairs of last reported state and state in the table that may differ: once a member has left, a
-claim that it failed is not an event.
+UNREPORTED_TRANSITIONS = {("left", "failed")}
+"""The (last reported state, table state) pairs that may differ. Once a member has left, a claim
+that it failed does not produce an event.
 """
 
 
 @dataclass(slots=True)
-class Last:
+class LastEvent:
     """The last event that a process reported about a member."""
 
     member: Member
     epoch: int
     at: int
-    """When, by its own clock."""
+    """The time of the event, on the reporting process's clock."""
 
 
 @dataclass(slots=True)
-class Told:
-    """The events that one process reported."""
+class ReportedEvents:
+    """The events reported by a process."""
 
     boot: int
     name: str = ""
     clock: int = 0
-    """Its own monotonic time at its last step."""
+    """The monotonic time of the process's last step."""
     version: int = -1
-    """The version of its table at the last check."""
-    last: dict[str, Last] = field(default_factory=dict)
-    """By the name of the member."""
+    """The version of the member table at the last check."""
+    last: dict[str, LastEvent] = field(default_factory=dict)
+    """The last event for each member, by name."""
 
 
-class NewsChecker:
-    """Checks the membership events of every process against each other and its table."""
+class MemberEventsChecker:
+    """Checks that the membership events of each process are consistent and match its table."""
 
     def __init__(self, report: Report) -> None:
         self._report = report
-        self._told: dict[int, Told] = {}
+        self._reported: dict[int, ReportedEvents] = {}
         self._names: dict[str, set[str]] = {}
         """The names under which processes have run, by member ID."""
 
-    def stepped(self, host: Host, peer: Peer, clock: int) -> None:
-        """A process handled a datagram, a timer or a call; `clock` is its own monotonic time."""
-        told = self._told.get(host.index)
-        if told is None or told.boot != host.boots:
-            told = self._told[host.index] = Told(host.boots)
-        told.clock = clock
-        if told.name != peer.name:
-            told.name = peer.name
+    def on_step(self, host: Host, peer: Peer, clock: int) -> None:
+        """Record the clock and the current name of a process after a step."""
+        reported = self._reported.get(host.index)
+        if reported is None or reported.boot != host.boots:
+            reported = self._reported[host.index] = ReportedEvents(host.boots)
+        reported.clock = clock
+        if reported.name != peer.name:
+            reported.name = peer.name
             self._names.setdefault(member_id(peer._membership.me.key).hex(), set()).add(peer.name)
 
-    def told(self, host: Host, peer: Peer, event: MemberEvent, now: int) -> None:
-        """A process reported a membership event to its user."""
+    def on_member_event(self, host: Host, peer: Peer, event: MemberEvent, now: int) -> None:
+        """Check that `event` is a valid transition from the previous event for its member."""
         member, claim = event.member, peer._membership.get(event.member.name)
-        told = self._told[host.index]
+        reported = self._reported[host.index]
         is_freed = isinstance(event, MemberLeft) and (claim is None or claim.state.running)
         if is_freed and self._names.get(member.id, set()) - {member.name}:
-            told.last.pop(member.name, None)  # a renamed member frees its old name immediately
+            # A renamed member releases its old name immediately.
+            reported.last.pop(member.name, None)
             return
         if isinstance(event, NameConflict) or claim is None:
             return
-        last = told.last.get(member.name)
+        last = reported.last.get(member.name)
         self._report.checked("told")
-        if member.state not in SAYS[type(event)] or not _follows(event, last, claim):
-            before = f"after {last.member.state}" if last else "not reported before"
-            detail = f"{type(event).__name__} of {member.name}, {member.state}, {before}"
+        if member.state not in ALLOWED_STATES[type(event)] or not _is_valid_transition(
+            event, last, claim
+        ):
+            before = f"after {last.member.state}" if last else "as its first event"
+            detail = (
+                f"unexpected {type(event).__name__} for {member.name} ({member.state}) {before}"
+            )
             self._report("told", host.name, now, detail)
-        # The claim may be of a later boot already: any other event still belongs to the last one.
-        epoch = claim.epoch if last is None or isinstance(event, BEGINS) else last.epoch
-        told.last[member.name] = Last(member, epoch, told.clock)
+        # The claim may already belong to a later epoch. Unless the event can start an epoch, it
+        # still belongs to the epoch of the previous event.
+        epoch = claim.epoch if last is None or isinstance(event, EPOCH_START_EVENTS) else last.epoch
+        reported.last[member.name] = LastEvent(member, epoch, reported.clock)
 
-    def look(self, host: Host, peer: Peer, now: int) -> None:
-        """Compare the table of a process with its events, unless some are still to be reported."""
-        told, version = self._told[host.index], peer._membership.version
+    def check(self, host: Host, peer: Peer, now: int) -> None:
+        """Compare the member table with the reported events, unless events are still queued."""
+        reported, version = self._reported[host.index], peer._membership.version
         pending = any(isinstance(effect, MemberEvent) for effect in peer._outbox.effects)
-        if pending or told.version == version:
+        if pending or reported.version == version:
             return
-        told.version = version
+        reported.version = version
         members = {each.name: each for each in peer.members() if each.name != peer.name}
         for member in members.values():
-            last = told.last.get(member.name)
-            if not _agree(last, member):
-                words = "nothing" if last is None else f"{last.member.state} {last.member.tags}"
-                detail = f"{member.name} is {member.state} {member.tags}, reported was {words}"
+            last = reported.last.get(member.name)
+            if not _matches_table(last, member):
+                shown = "unknown" if last is None else f"{last.member.state} {last.member.tags}"
+                detail = f"{member.name} is {member.state} {member.tags}, but reported as {shown}"
                 self._report("told", host.name, now, detail)
-        for name in [name for name in told.last if name not in members]:
-            last = told.last.pop(name)
+        for name in [name for name in reported.last if name not in members]:
+            last = reported.last.pop(name)
             self._report.checked("listed")
-            listed = told.clock - last.at
-            if last.member.state in THERE or listed < peer._timing.reap_after:
-                detail = f"{name}, {last.member.state}, was dropped after {listed / SECOND:.1f} s"
+            listed_for = reported.clock - last.at
+            if last.member.state in RUNNING_STATES or listed_for < peer._timing.reap_after:
+                detail = (
+                    f"{name} ({last.member.state}) was dropped after {listed_for / SECOND:.1f} s"
+                )
                 self._report("listed", host.name, now, detail)
 
 
-def _follows(event: MemberEvent, last: Last | None, claim: Claim) -> bool:
-    """Whether an event is possible after the last one about its member."""
+def _is_valid_transition(event: MemberEvent, last: LastEvent | None, claim: Claim) -> bool:
+    """Return whether `event` is a valid transition from `last`."""
     if last is None:
         return isinstance(event, MemberJoined)
-    if claim.epoch != last.epoch and isinstance(event, BEGINS):
+    if claim.epoch != last.epoch and isinstance(event, EPOCH_START_EVENTS):
         return True
-    return last.member.state in FOLLOWS[type(event)]
+    return last.member.state in ALLOWED_PREVIOUS_STATES[type(event)]
 
 
-def _agree(last: Last | None, member: Member) -> bool:
-    """Whether the last event about a member matches the table."""
+def _matches_table(last: LastEvent | None, member: Member) -> bool:
+    """Return whether the last event for `member` matches its entry in the table."""
     if last is None:
-        return member.state in GONE  # first heard of as gone: no event is due
-    told = last.member
-    if told.state == member.state == "alive":
-        return (told.id, told.address, told.tags) == (member.id, member.address, member.tags)
-    return told.state == member.state or (told.state, member.state) in UNTOLD
+        # No event is expected for a member that was already gone when it was first seen.
+        return member.state in GONE_STATES
+    reported = last.member
+    if reported.state == member.state == "alive":
+        return (reported.id, reported.address, reported.tags) == (
+            member.id,
+            member.address,
+            member.tags,
+        )
+    return (
+        reported.state == member.state or (reported.state, member.state) in UNREPORTED_TRANSITIONS
+    )

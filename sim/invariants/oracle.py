@@ -1,9 +1,9 @@
-"""A black-box oracle: computes from the operations of clients what each member may read.
+"""A black-box oracle that computes, from the clients' operations, what each member may read.
 
 The oracle knows nothing about leaves, lanes, tombstones or logs. Its inputs are the operations that
-clients performed, the values that they read, and receipts. A receipt says that a member holds an
-operation; it is the acknowledgement that `sync` waits for. `histories.py` has the semantics of the
-types. This module records the operations and compares the members with them.
+clients performed, the values that they read, and receipts. A receipt proves that a member holds an
+operation; it is the acknowledgement that `sync` waits for. `histories.py` defines the semantics of
+the data types. This module records the operations and checks the members against them.
 """
 
 from __future__ import annotations
@@ -40,28 +40,28 @@ class Cell(NamedTuple):
 
 
 class Change(NamedTuple):
-    """What one call of a client does to one cell."""
+    """The effect of a client call on a cell."""
 
     cell: Cell
     effect: Effect
     value: Any = None
     ttl: int | None = None
-    """In nanoseconds. A negative TTL stands for an unknown one."""
+    """The TTL in nanoseconds. A negative value means that the TTL is unknown."""
 
 
 class Call(NamedTuple):
-    """One call of a client."""
+    """An API call by a client."""
 
     updates: Span
-    """The identity of the call in receipts."""
+    """The span of dots that identifies the call in receipts."""
     operations: list[tuple[Cell, int]]
-    """Its bit in the history of each cell that it changed."""
+    """Each changed cell, with the call's bit in the cell's history."""
     origin: Origin
 
 
 @dataclass(slots=True)
 class Receipts:
-    """The calls that one process holds."""
+    """The calls held by a process."""
 
     boot: Boot
     counted: int = 0
@@ -71,7 +71,7 @@ class Receipts:
     partial: Counter[Cell] = field(default_factory=Counter)
     unchecked: dict[Cell, None] = field(default_factory=dict)
     values: dict[Place, Any] = field(default_factory=dict)
-    """The values that were opened, because opening is slow."""
+    """The open values, cached because opening a value is slow."""
 
 
 class Oracle:
@@ -89,12 +89,12 @@ class Oracle:
         self._expiry_set: dict[str, int] = {}
         """The time at which a client first set the expiry of each name."""
         self._spent: dict[Place, list[tuple[Origin, int]]] = {}
-        """The decrements and transfers of each bounded counter that were not lost so far."""
+        """The decrements and transfers of each bounded counter, except those lost in a crash."""
         self._spendable_again: Counter[Place] = Counter()
         self._duplications: Counter[Place] = Counter()
         """How often the rights of each bounded counter may have been given to a second process."""
 
-    # What clients do.
+    # Client operations.
 
     def prepare(self, host: Host) -> Receipts:
         """Collect the receipts of a process. Call this immediately before a client's call."""
@@ -119,12 +119,12 @@ class Oracle:
     def record(
         self, host: Host, changes: Iterable[Change], updates: Span, now: int, *, is_syncing: bool
     ) -> None:
-        """Record a call.
+        """Record a client call.
 
         Args:
             host: The host of the client.
-            changes: What the call did.
-            updates: The identity of the call in receipts.
+            changes: The effects of the call.
+            updates: The span of dots that identifies the call in receipts.
             now: The time of the call.
             is_syncing: Whether the member was in a range sync. It then has the effects of
                 operations for which it gives no receipts yet.
@@ -138,7 +138,7 @@ class Oracle:
             bit, seen = 1 << len(history.operations), self._seen(receipts, change.cell)
             if is_syncing:
                 seen = Seen(seen.certain, bit - 1)
-            # A write is stamped later than the write that it replaces.
+            # A write has a later timestamp than the write that it replaces.
             latest = max([high, *(each.timestamps[1] + 1 for each in history.operations[-1:])])
             operation = Operation(change.effect, change.value, origin, seen, (low, latest))
             if change.ttl is not None:
@@ -157,7 +157,7 @@ class Oracle:
             write.assigned_expiry = assigned
 
     def expires(self, name: str, after: int, now: int) -> None:
-        """Record that a client asked for `name` to be dropped `after` nanoseconds from now."""
+        """Record a client's request to drop `name` in `after` nanoseconds."""
         self._expiry_set.setdefault(name, now)
         self._name_expiry[name] = min(now + after, self._name_expiry.get(name, FOREVER))
 
@@ -175,16 +175,16 @@ class Oracle:
         if taken <= added * (1 + self._duplications[place]) + self._spendable_again[place]:
             self._report.exempt("rights were lost in a crash or given to two processes")
         else:
-            detail = f"{taken} were taken from {place.words}, and {added} added"
+            detail = f"{taken} were taken from {place.words}, but only {added} added"
             self._report("overdrawn", host.name, now, detail)
 
     # Faults.
 
-    def booted(self, host: Host, *, is_copy: bool) -> None:
-        """Record a start: spending that is missing from the directory can happen again."""
+    def on_start(self, host: Host, *, is_copy: bool) -> None:
+        """Record a process start. Rights whose spending was not persisted can be spent again."""
         boot = self._exemptions.boots[host.index]
         if is_copy:
-            self.rights_duplicated()
+            self.on_rights_duplicated()
         context = boot.peer.context()
         for place, spent in self._spent.items():
             own = [each for each in spent if each[0].boot.directory is boot.directory]
@@ -192,18 +192,18 @@ class Oracle:
                 self._spendable_again[place] += lost[1]
                 spent.remove(lost)
 
-    def damaged(self, cell: Cell) -> None:
-        """Record that a member lost a cell from its memory."""
+    def on_entry_damaged(self, cell: Cell) -> None:
+        """Exempt a cell that a member has lost from its memory."""
         self.histories.setdefault(cell, History()).exemption = "the entry was damaged in memory"
 
-    def rights_duplicated(self) -> None:
-        """Record that a second process may get the rights that another process has."""
+    def on_rights_duplicated(self) -> None:
+        """Allow for rights being given to a second process while the first still holds them."""
         self._duplications.update(c.place for c in self.histories if c.place.kind == "bounded")
 
     # Checks.
 
-    def look(self, host: Host, now: int, *, everything: bool = False) -> None:
-        """Check the cells that changed at a member since the last check, or all cells."""
+    def check(self, host: Host, now: int, *, everything: bool = False) -> None:
+        """Check the cells that changed since the last check of `host`, or `everything`."""
         if not self._calls:
             return
         receipts = self.prepare(host)
@@ -235,7 +235,7 @@ class Oracle:
             rights, value = [counter.rights for counter in counters], counters[0].value
             may_exceed = self._duplications[cell.place] or self._spendable_again[cell.place]
             if sum(rights) < value or (sum(rights) > value and not may_exceed):
-                yield f"{cell} is {value}, and the members have the rights {rights}"
+                yield f"{cell} is {value}, but the members hold the rights {rights}"
 
     def _check(
         self, host: Host, receipts: Receipts, cell: Cell, now: int, *, clock_is_right: bool
@@ -263,13 +263,13 @@ class Oracle:
             expected = "" if is_right else f"all of {required} and at most {allowed}"
         self._report.checked(invariant)
         if expected:
-            detail = f"{cell} is {_shown(found)}, expected {expected:.300}"
+            detail = f"{cell} is {_format_value(found)}, expected {expected:.300}"
             self._report(invariant, host.name, now, detail)
 
     def _check_winner(
         self, history: History, seen: Seen, found: Any, now: int, *, clock_is_right: bool
     ) -> str:
-        """Return "" if a key may have the value `found`, or else the values that it may have."""
+        """Return "" if the key may have the value `found`, or else describe the allowed values."""
         exemptions, allowed = self._exemptions, []
         expiring = [each.origin.at for each in history.operations if each.expiry is not None]
         has_ttl = bool(expiring)
@@ -281,11 +281,11 @@ class Oracle:
         for winner in history.winners(seen, time, partial(exemptions.outlived_tombstone, now=now)):
             if same(winner, found) or (winner is ABSENT and found is None):
                 return ""
-            allowed.append(_shown(winner))
+            allowed.append(_format_value(winner))
         return " or ".join(dict.fromkeys(allowed))
 
     def may_have_lost_increments(self, place: Place) -> bool:
-        """Return whether the one exception of counters applies to this counter."""
+        """Return whether the counter at `place` is exempt because of possibly shared lanes."""
         history = self.histories.get(Cell(place))
         if history is None or place.kind != "counter":
             return False
@@ -305,12 +305,12 @@ class Oracle:
     def _seen(self, receipts: Receipts, cell: Cell) -> Seen:
         history, partial = self.histories[cell], receipts.partial[cell]
         if cell.place.kind == "bounded":
-            # Members pass rights on by themselves, together with the totals of the replica.
+            # Members transfer rights unprompted, and a transfer carries the replica's totals.
             partial = (1 << len(history.operations)) - 1
         return history.seen(receipts.complete[cell], partial)
 
     def _open(self, receipts: Receipts, place: Place) -> Any:
-        """Return the live value at a place, or None if a value of another type is there."""
+        """Return the live value at `place`, or None if the value there has a different type."""
         if place not in receipts.values:
             try:
                 receipts.values[place] = place.open(receipts.boot.peer)
@@ -323,5 +323,5 @@ def _includes(values: Sequence[Any], wanted: Sequence[Any]) -> bool:
     return all(any(same(each, value) for value in values) for each in wanted)
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return "absent" if value is ABSENT else f"{value!r:.60}"

@@ -1,8 +1,9 @@
-"""Checks that nothing changes when somebody repeats a datagram.
+"""Checks that a replayed datagram has no effect.
 
-Only the datagrams that will be repeated are followed. The first copy that counts at its receiver is
-no repetition, however late it is; any other must leave the process as it was: its members, data,
-secrets and rate limits, the numbers of the datagrams that it has taken, and what its user was told.
+Only the datagrams that the simulated attacker will replay are tracked. The first copy that the
+intended receiver accepts is not a replay, however late it arrives. Every other copy must leave the
+process unchanged: its members, data, secrets, rate limits and replay windows, and the events queued
+for its application.
 """
 
 from __future__ import annotations
@@ -12,38 +13,46 @@ from coterie.gossip.wire.envelope import CALL, decode_notice
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 
-TOLD = (MemberEvent, UserEvent, QueryAsked, QueryAnswered)
-"""What a user hears of. The log may say that somebody has another secret."""
+APPLICATION_EFFECTS = (MemberEvent, UserEvent, QueryAsked, QueryAnswered)
+"""The effects that reach the application. Warnings are excluded, because a replay may legitimately
+cause a warning about a mismatched secret.
+"""
 
 State = dict[str, object]
-"""What no repetition may change, by its name."""
+"""The state that a replay must not change, by component name."""
 
 
 class ReplaysChecker:
-    """Checks the datagrams that somebody repeats."""
+    """Checks the handling of replayed datagrams."""
 
     def __init__(self, report: Report) -> None:
         self._report = report
         self._receivers: dict[bytes, tuple[int, bool]] = {}
-        """The datagrams that are repeated, each with its receiver, and whether it has counted."""
+        """For each recorded datagram, its intended receiver and whether it has been accepted."""
 
     def recorded(self, receiver: Host, datagram: bytes) -> None:
-        """Somebody records a datagram that is sent to this host, and will repeat it."""
-        if decode_notice(datagram) is None:  # a notice is not sealed: any host can make one
+        """Track a datagram for `receiver` that an attacker has recorded and will replay."""
+        # Decryption-failure notices are not authenticated, so any host can forge them.
+        if decode_notice(datagram) is None:
             self._receivers[datagram] = receiver.index, False
 
     def before(self, host: Host, peer: Peer, datagram: bytes) -> State | None:
-        """The state of a process that is about to handle a datagram, if it must not change."""
+        """Take a snapshot of a process that is about to handle `datagram`, to be passed to `after`.
+
+        Return None if no check applies. For a datagram that has not been accepted yet, the snapshot
+        holds only the drop count, from which `after` learns whether this copy was accepted.
+        """
         if datagram not in self._receivers or peer._replication.has_to_push:
-            return None  # what its user has written goes out with any step
-        receiver, counted = self._receivers[datagram]
-        is_first = host.index == receiver and not counted and datagram[:1] != CALL
+            # Any step sends the unpushed writes, which would look like an effect of the replay.
+            return None
+        receiver, is_accepted = self._receivers[datagram]
+        is_first = host.index == receiver and not is_accepted and datagram[:1] != CALL
         return {"drops": peer._drops.total()} if is_first else state_of(peer)
 
     def after(
         self, host: Host, peer: Peer, datagram: bytes, before: State | None, now: int
     ) -> None:
-        """The process has handled it."""
+        """Compare a process that has handled `datagram` with the snapshot `before`."""
         if before is None:
             return
         if "drops" in before:
@@ -52,24 +61,24 @@ class ReplaysChecker:
             return
         self._report.checked("replay")
         sent = [len(e.datagram) for e in peer._outbox.effects if isinstance(e, Transmit)]
-        most = len(datagram) if datagram[:1] == CALL else 0
+        max_reply_bytes = len(datagram) if datagram[:1] == CALL else 0
         after = state_of(peer)
         changed = [name for name, value in after.items() if value != before[name]]
-        if len(sent) > 1 or sum(sent) > most:
+        if len(sent) > 1 or sum(sent) > max_reply_bytes:
             changed.append(f"{len(sent)} datagrams of {sum(sent)} bytes were sent")
         if changed:
-            self._report("replay", host.name, now, f"a repeated datagram changed: {changed}")
+            self._report("replay", host.name, now, f"a replayed datagram changed: {changed}")
 
 
 def state_of(peer: Peer) -> State:
-    """The state of a process, as far as repetitions could change it."""
-    pairs = peer._channel.pairs._pairs.items()
-    told = [effect for effect in peer._outbox.effects if isinstance(effect, TOLD)]
+    """Return the parts of the state of `peer` that a replay could change."""
+    sessions = peer._channel.pairs._pairs.items()
+    events = [effect for effect in peer._outbox.effects if isinstance(effect, APPLICATION_EFFECTS)]
     return {
         "members": peer._membership.claims(),
         "data": (peer.store.version, peer.digest()),
         "secrets": (peer.keys.ring, peer.keys._marks.copy()),
-        "numbers": {ends: (pair.top, pair.taken) for ends, pair in pairs if pair.top},
+        "replay windows": {key: (pair.top, pair.taken) for key, pair in sessions if pair.top},
         "rate limits": [*peer._dispatcher._rate_limiter._tokens.items()],
-        "what its user was told": told,
+        "application events": events,
     }

@@ -1,10 +1,10 @@
-"""Compares sharded maps with what users wrote.
+"""Checks reads and replicas of sharded maps against the applications' writes.
 
-Each write has a number of its own, which is its value; so the checker knows which write a reader
-has found. What a reader may miss depends on how long all members have reached each other since a
-write was acknowledged: after `SPREAD` nanoseconds, all have to find it for good. Where a write is
-lost, the checker looks for it at every member and on every disk, and counts the members that failed
-while shards lacked copies.
+Each put stores a unique number as its value, so the checker knows which write a read returned. A
+read may miss a recent write, but once all members have been connected for `MAX_PROPAGATION_NS`
+after a write was acknowledged, every later read must reflect the write. To detect a lost write, the
+checker searches every member and every disk, and counts the failures that occurred while shards
+were under-replicated.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.exemptions import Exemptions
 from coterie.sim.invariants.membership import Process
 
-SPREAD = 5 * SECOND
-"""After so long together, all members find what was acknowledged before."""
+MAX_PROPAGATION_NS = 5 * SECOND
+"""How long all members must be connected before every read must reflect an acknowledged write."""
 
-NOTICED = 2 * SECOND
-"""So long after a failure `lacking` counts the copies that it took."""
+FAILURE_DETECTION_NS = 2 * SECOND
+"""The time after a failure by which `Placement.lacking` accounts for the lost replicas."""
 
-LOSS_MAX, DELAY_MAX = 0.1, SECOND // 50
-"""Over a worse network, members count as cut off from each other."""
+MAX_LOSS, MAX_DELAY_NS = 0.1, SECOND // 50
+"""Maximum packet loss and latency at which members still count as connected."""
 
 
-SKEW_MAX = SECOND // 20
-"""If clocks differ by more, a later write may get an earlier timestamp."""
+MAX_SKEW_NS = SECOND // 20
+"""Maximum tolerated clock skew. Beyond it, a later write may get an earlier timestamp."""
 
 
 @dataclass(slots=True, eq=False)
@@ -52,168 +52,188 @@ class Write:
 
     number: int
     process: Process
-    began: int
+    started_at: int
     deletes: bool
     timestamps: tuple[int, int] = (0, 0)
-    """The bounds of its timestamp, once it was acknowledged."""
-    ended: int | None = None
-    """When it was acknowledged."""
+    """Bounds on the write's timestamp, which are final once the write is acknowledged."""
+    acked_at: int | None = None
+    """The time at which the write was acknowledged."""
     dot: tuple[str, int] = "", 0
     copies: int = 0
-    """How many members have to have it by then, and how many had."""
-    spread: bool = False
-    """Whether all members have to find it."""
-    lost: bool = False
-    """Whether faults took the last copy of it."""
+    """The required number of replicas before the acknowledgement, and the actual number after."""
+    is_propagated: bool = False
+    """Whether every read must reflect the write."""
+    is_lost: bool = False
+    """Whether faults have destroyed the last replica of the write."""
 
     def __str__(self) -> str:
-        return f"{'delete' if self.deletes else 'put'} {self.number} of n{self.process[0]}"
+        return f"{'delete' if self.deletes else 'put'} {self.number} by n{self.process[0]}"
 
 
 def place_of(key: str) -> Place:
-    """The shard of a key, and what it is called there."""
-    full = encode_key(key)
-    return shard_of(full), full
+    """Return the shard number and the encoded form of `key`."""
+    encoded_key = encode_key(key)
+    return shard_of(encoded_key), encoded_key
 
 
 class ShardingChecker:
-    """Checks the entries of sharded maps, and their copies."""
+    """Checks the entries of sharded maps, and their replicas."""
 
     def __init__(self, hosts: Sequence[Host], exemptions: Exemptions, report: Report) -> None:
         self._hosts = hosts
         self._exemptions = exemptions
         self._report = report
         self._writes: dict[str, list[Write]] = {}
-        """All of them, by key."""
+        """All writes, by key."""
         self._count = 0
         self._failed: set[int] = set()
-        """The hosts whose process failed since every shard had its copies."""
+        """The hosts whose process has failed since all shards were last fully replicated."""
         self._failed_at = 0
-        self._since: int | None = None
-        """Since when all members have reached each other."""
-        self._at_rest: Collection[str] = ()
-        """The members of a core that agrees."""
+        self._connected_since: int | None = None
+        """The time since which all members have been connected."""
+        self._converged_core: Collection[str] = ()
+        """The members of the core, once it has converged."""
         self.expelled: set[str] = set()
         self._disruptions = 0
         """The number of address changes and expulsions at the latest check."""
 
-    # Called as the run goes.
+    # Callbacks from the driver.
 
-    def ended(self, host: Host, now: int) -> None:
-        """A process ends. One that has left without its copies has not failed."""
+    def on_exit(self, host: Host, now: int) -> None:
+        """Record a process exit, which counts as a failure if the process still holds replicas."""
         if self._writes and host.peer is not None and host.peer.shards.copies:
-            self._settle(now)
+            self._forget_repaired_failures(now)
             self._failed.add(host.index)
             self._failed_at = now
         elif self._writes:
             self._limit_copies(sum(h.peer is not None for h in self._hosts if h is not host))
 
     def look(self, network: Network, now: int) -> None:
-        """See which writes all have to find by now, and whether each still has a copy."""
-        self._settle(now)
-        if not self._together(network):
-            self._since = None
-        elif self._since is None:
-            self._since = now
+        """Mark the writes that must be visible everywhere by now, and check that none is lost."""
+        self._forget_repaired_failures(now)
+        if not self._is_fully_connected(network):
+            self._connected_since = None
+        elif self._connected_since is None:
+            self._connected_since = now
         for key in self._writes:
-            last = self._last(key)
             for write in self._writes[key]:
-                if write.ended is not None and self._since is not None:
-                    write.spread |= now - max(write.ended, self._since) >= SPREAD
-            if last is not None and not self._places(key, last):
-                last.lost = True
-                if self._failures < last.copies:
-                    self._broken(last, key, now, f"has no copy, and {self._failures} failed")
+                if write.acked_at is not None and self._connected_since is not None:
+                    write.is_propagated |= (
+                        now - max(write.acked_at, self._connected_since) >= MAX_PROPAGATION_NS
+                    )
 
     def writes(self, host: Host, peer: Peer, key: str, now: int, *, deletes: bool) -> Write:
-        """The user of a node writes an entry."""
+        """Record the start of a put or a delete, and return its record."""
         self._count += 1
         write = Write(self._count, (host.index, host.boots), now, deletes)
-        write.copies, write.timestamps = _wanted(peer, key), self._timestamps()
+        write.copies, write.timestamps = _required_replicas(peer, key), self._timestamps()
         self._writes.setdefault(key, []).append(write)
         return write
 
     def wrote(self, peer: Peer, key: str, write: Write, now: int) -> None:
-        """A write was acknowledged."""
-        write.ended = now
+        """Check that an acknowledged write has enough replicas."""
+        write.acked_at = now
         write.timestamps = write.timestamps[0], self._timestamps()[1]
         self._report.checked("confirmed")
         write.dot = [*peer.sharded._own[place_of(key)[0]]][-1]
-        wanted = min(write.copies, _wanted(peer, key))
-        write.copies = self._places(key, write)
-        if write.copies + self._failures < wanted:
-            self._broken(
-                write, key, now, f"was acknowledged with {write.copies} of {wanted} copies"
+        required = min(write.copies, _required_replicas(peer, key))
+        write.copies = self._count_replicas(key, write)
+        if write.copies + self._failures < required:
+            self._report_unconfirmed(
+                write, key, now, f"was acknowledged with {write.copies} of {required} replicas"
             )
 
     def expects(self, host: Host, peer: Peer, key: str) -> list[Write]:
-        """The writes that a read of this entry has to find, or something later."""
+        """Return the writes that a read of `key` on `host` must not be older than."""
         shard, process = place_of(key)[0], (host.index, host.boots)
         own = peer.sharded._own.get(shard, {})
-        mine = [w for w in self._writes.get(key, ()) if w.process == process and w.dot in own]
-        return [w for w in self._writes.get(key, ()) if w.spread and not w.lost] + mine[-1:]
+        own_writes = [w for w in self._writes.get(key, ()) if w.process == process and w.dot in own]
+        return [
+            w for w in self._writes.get(key, ()) if w.is_propagated and not w.is_lost
+        ] + own_writes[-1:]
 
     def found(
         self, host: Host, key: str, expected: list[Write], found: Found | None, now: int
     ) -> None:
-        """A read has ended."""
+        """Check the result of a read against the `expected` writes."""
         if found is None or (found.kind < ABSENT_OR_FOUND and found.value is None):
-            return  # out of reach
+            # No authoritative replica was reachable, so there is no result to check.
+            return
         number = None if found.value is None else unpack(found.value)
         if host.name in self.expelled:
             self._report.exempt("the reader was expelled")
             return
         # A write may have been lost while the read was pending.
-        for write in [each for each in expected if not each.lost]:
+        for write in [each for each in expected if not each.is_lost]:
             self._report.checked("found")
             is_own = write.process == (host.index, host.boots)
-            if (write.spread or (is_own and found.kind == OWN)) and self._is_older(
+            if (write.is_propagated or (is_own and found.kind == OWN)) and self._is_older(
                 key, number, write
             ):
-                self._report("found", host.name, now, f"{number} of {key!r}, and not {write}")
+                self._report(
+                    "found", host.name, now, f"read {number} for {key!r}, expected {write}"
+                )
 
-    # Called on demand.
+    # On-demand checks.
 
-    def waiting(self, core: Collection[str]) -> Iterator[str]:
-        """In words: what the members of a core do not agree about yet."""
+    def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
+        """Describe the shards that are still misplaced, under-replicated or divergent in `core`."""
         if not self._writes:
             return
         hosts = [host for host in self._hosts if host.name in core and host.running]
         peers = [host.peer for host in hosts if host.peer is not None]
-        whole = [
-            sum(1 << n for n, copy in peer.shards.copies.items() if copy.whole) for peer in peers
+        complete_masks = [
+            sum(1 << n for n, replica in peer.shards.copies.items() if replica.whole)
+            for peer in peers
         ]
-        # Who is missing may have the only whole copy of a shard: it is waited for.
-        known = (1 << SHARDS) - 1 if len(core) == len(self._hosts) else reduce(or_, whole, 0)
-        for peer, mine in zip(peers, whole, strict=True):
+        # A member outside the core may have the only complete replica of a shard. The core keeps
+        # waiting for that member, so such shards are skipped.
+        known = (
+            (1 << SHARDS) - 1 if len(core) == len(self._hosts) else reduce(or_, complete_masks, 0)
+        )
+        for peer, complete in zip(peers, complete_masks, strict=True):
             held = peer.shards.placement.held_by(peer.name) & known
-            there = sum(1 << number for number in peer.shards.copies) & known
-            if there != held or mine != held:
-                more, less = (there & ~held).bit_count(), (held & ~mine).bit_count()
-                yield f"{peer.name} has {more} shards that others hold, and lacks {less}"
+            present = sum(1 << number for number in peer.shards.copies) & known
+            if present != held or complete != held:
+                surplus, missing = (present & ~held).bit_count(), (held & ~complete).bit_count()
+                yield f"{peer.name} has {surplus} surplus shards and is missing {missing}"
         for number in bits(known) if peers else ():
-            copies = [p.shards.copies[number] for p in peers if number in p.shards.copies]
-            wanted = min(peers[0].shards.placement.copies, len(peers))
-            if len(copies) != wanted or len({copy.shard.summary() for copy in copies}) != 1:
-                yield f"{peers[0].name} and others have {len(copies)} copies of shard {number}"
+            replicas = [p.shards.copies[number] for p in peers if number in p.shards.copies]
+            required = min(peers[0].shards.placement.copies, len(peers))
+            if (
+                len(replicas) != required
+                or len({replica.shard.summary() for replica in replicas}) != 1
+            ):
+                yield (
+                    f"{peers[0].name} and its peers have not converged on shard {number} "
+                    f"({len(replicas)} of {required} replicas)"
+                )
                 return
-        self._at_rest = core
+        self._converged_core = core
 
-    def examine(self, now: int) -> None:
-        """Compare the copies of a cluster that agrees with what was written."""
-        hosts = [host for host in self._hosts if host.name in self._at_rest and host.running]
+    def check_converged_replicas(self, now: int) -> None:
+        """Check that the replicas of a converged core reflect the latest write of each key."""
+        self._check_losses(now)
+        hosts = [host for host in self._hosts if host.name in self._converged_core and host.running]
         peers = [host.peer for host in hosts if host.peer is not None]
-        everybody = len(self._at_rest) == len(self._hosts)
+        is_whole_cluster = len(self._converged_core) == len(self._hosts)
         for key in self._writes:
-            shard, full = place_of(key)
-            last = self._last(key)
+            shard, encoded_key = place_of(key)
+            last = self._latest_acked(key)
             for peer in peers:
-                copy = peer.shards.copies.get(shard)
-                if copy is None or not copy.whole or last is None or not (everybody or last.spread):
+                replica = peer.shards.copies.get(shard)
+                if (
+                    replica is None
+                    or not replica.whole
+                    or last is None
+                    or not (is_whole_cluster or last.is_propagated)
+                ):
                     continue
-                number = _number(copy.shard.held(full)[1])
+                number = _write_number(replica.shard.held(encoded_key)[1])
                 if self._is_older(key, number, last):
-                    self._report("confirmed", peer.name, now, f"{number} of {key!r}, not {last}")
+                    self._report(
+                        "confirmed", peer.name, now, f"{key!r} is {number}, expected {last}"
+                    )
 
     @property
     def _failures(self) -> int:
@@ -225,41 +245,50 @@ class ShardingChecker:
             self._failed | {host.index for host in self._hosts if host.name in self.expelled}
         )
 
-    def _broken(self, write: Write, key: str, now: int, words: str) -> None:
-        self._report("confirmed", f"n{write.process[0]}", now, f"{write} of {key!r} {words}")
+    def _report_unconfirmed(self, write: Write, key: str, now: int, problem: str) -> None:
+        self._report("confirmed", f"n{write.process[0]}", now, f"{write} on {key!r} {problem}")
 
-    def _last(self, key: str) -> Write | None:
-        """The write of a key that others have to have: the latest one that was acknowledged."""
-        ended = [w for w in self._writes[key] if w.ended is not None and not w.lost]
-        return max(ended, key=lambda write: write.began, default=None)
+    def _latest_acked(self, key: str) -> Write | None:
+        """Return the latest acknowledged write of `key` that has not been lost."""
+        acked = [w for w in self._writes[key] if w.acked_at is not None and not w.is_lost]
+        return max(acked, key=lambda write: write.started_at, default=None)
 
-    def _places(self, key: str, write: Write) -> int:
-        """How many members have a write or something later, on their disks if they do not run."""
-        (shard, full), number = place_of(key), 0
+    def _count_replicas(self, key: str, write: Write) -> int:
+        """Return the number of members that have `write` or a later write.
+
+        The disks of stopped members are searched only if no running member has it.
+        """
+        (shard, encoded_key), count = place_of(key), 0
         hosts = [host for host in self._hosts if host.name not in self.expelled]
         for host in hosts:
-            copy = host.peer.shards.copies.get(shard) if host.peer is not None else None
-            number += copy is not None and (
-                copy.shard.has_all([write.dot])
-                or not self._is_older(key, _number(copy.shard.held(full)[1]), write)
+            replica = host.peer.shards.copies.get(shard) if host.peer is not None else None
+            count += replica is not None and (
+                replica.shard.has_all([write.dot])
+                or not self._is_older(key, _write_number(replica.shard.held(encoded_key)[1]), write)
             )
-        if number:
-            return number
+        if count:
+            return count
         head = shard.to_bytes(2, "big")
         for host in hosts:
-            if host.peer is None and not host.diskless:
+            if host.peer is None and not (host.diskless or host.disk.is_damaged):
                 records = Persistence(host.disk.read(0)).take_shards()
-                with suppress(CrdtError):  # it is damaged
-                    number += write.dot in seen_in(records.get(head + CONTEXT, b""))
-        return number
+                # The records on the disk may be corrupt.
+                with suppress(CrdtError):
+                    count += write.dot in seen_in(records.get(head + CONTEXT, b""))
+        return count
 
     def _is_older(self, key: str, number: int | None, last: Write) -> bool:
-        """Whether what was found is from before a write. Of concurrent ones, any may win."""
+        """Return whether the value `number` was written strictly before `last`.
+
+        Concurrent writes are not older, because any of them may win.
+        """
         writes = self._writes[key]
         found = [w for w in writes if (w.deletes if number is None else w.number == number)]
-        if not all(w is not last and w.ended is not None and w.ended < last.began for w in found):
+        if not all(
+            w is not last and w.acked_at is not None and w.acked_at < last.started_at for w in found
+        ):
             return False
-        if any(w.timestamps[1] > last.timestamps[0] + SKEW_MAX for w in found):
+        if any(w.timestamps[1] > last.timestamps[0] + MAX_SKEW_NS for w in found):
             self._report.exempt("wrong clocks decided between two writes")
             return False
         return True
@@ -269,9 +298,21 @@ class ShardingChecker:
         ranges = [self._exemptions.timestamp_range(host) for host in self._hosts if host.boots]
         return min(low for low, _ in ranges), max(high for _, high in ranges)
 
-    def _settle(self, now: int) -> None:
-        """Forget earlier failures if every shard has its copies again."""
-        if not self._failed or now - self._failed_at < NOTICED:
+    def _check_losses(self, now: int) -> None:
+        """Mark each write that has no replica left, and report it if too few members failed."""
+        for key in self._writes:
+            last = self._latest_acked(key)
+            if last is not None and not self._count_replicas(key, last):
+                last.is_lost = True
+                if self._failures < last.copies:
+                    self._report_unconfirmed(
+                        last, key, now, f"was lost after only {self._failures} failures"
+                    )
+
+    def _forget_repaired_failures(self, now: int) -> None:
+        """Forget earlier failures if all shards are fully replicated again."""
+        self._check_losses(now)
+        if not self._failed or now - self._failed_at < FAILURE_DETECTION_NS:
             return
         peers = [host.peer for host in self._hosts if host.running and host.peer is not None]
         # A member that does not take part yet reports that nothing is missing.
@@ -285,10 +326,10 @@ class ShardingChecker:
         for write in chain.from_iterable(self._writes.values()):
             write.copies = min(write.copies, members + self._failures)
 
-    def _together(self, network: Network) -> bool:
-        """Whether all members that run reach each other, and know it."""
-        ways = {network.faults, *(link.faults for link in network._links.values())}
-        if network.cuts or not all(map(_is_good, ways)):
+    def _is_fully_connected(self, network: Network) -> bool:
+        """Return whether all running members are mutually reachable and listed as running."""
+        link_faults = {network.faults, *(link.faults for link in network._links.values())}
+        if network.cuts or not all(map(_is_healthy_link, link_faults)):
             return False
         disruptions = network.befell["rebound"] + len(self.expelled)
         if disruptions != self._disruptions:
@@ -308,21 +349,21 @@ class ShardingChecker:
         return True
 
 
-def _wanted(peer: Peer, key: str) -> int:
-    """How many members have to have an entry, as its writer sees it."""
+def _required_replicas(peer: Peer, key: str) -> int:
+    """Return the number of replicas that `key` needs, according to `peer`."""
     placement = peer.shards.placement
     return min(placement.copies, len(placement.order(place_of(key)[0])))
 
 
-def _number(value: Value) -> int | None:
-    """The number of the write that a copy has; None for a deletion, or nothing."""
+def _write_number(value: Value) -> int | None:
+    """Return the write number stored in `value`, or None if the entry is deleted or absent."""
     return value if isinstance(value, int) else None
 
 
-def _is_good(faults: Faults) -> bool:
-    """Whether what is sent this way mostly arrives soon."""
+def _is_healthy_link(faults: Faults) -> bool:
+    """Return whether a link with `faults` delivers most datagrams promptly."""
     harmless = replace(
         faults, loss=0.0, delay=0.0, duplicate=0.0, reorder=0.0, replay=0.0, silent=0.0, mtu=0.0
     )
-    quick = nanoseconds(faults.delay, "delay") <= DELAY_MAX
-    return harmless == replace(Faults(), delay=0.0) and quick and faults.loss <= LOSS_MAX
+    is_fast = nanoseconds(faults.delay, "delay") <= MAX_DELAY_NS
+    return harmless == replace(Faults(), delay=0.0) and is_fast and faults.loss <= MAX_LOSS

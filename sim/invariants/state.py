@@ -1,4 +1,4 @@
-"""Checks that need only the present state of the nodes."""
+"""Checks that need only the current state of the nodes."""
 
 from __future__ import annotations
 
@@ -9,43 +9,62 @@ from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Broken, Report, invariant_of
 
-ALLOWED = ("refusal unknown", "stale", "own name", "unpaired", "repeated", "not introduced")
+EXPECTED_DROP_REASONS = (
+    "refusal unknown",
+    "stale",
+    "own name",
+    "unpaired",
+    "repeated",
+    "not introduced",
+)
+"""The drop reasons that occur even when no datagram is corrupted.
+
+* "refusal unknown": a host returns an ICMP error for every datagram to an exited process, but only
+  the errors for probes are recognized.
+* "stale": a pull arrived after a newer pull from the same member.
+* "own name": a member that was behind a NAT tried to join at its own previous address.
+* "unpaired": the datagram was meant for a previous process.
+* "repeated": the network duplicated the datagram.
+* "not introduced": the network lost the datagram that introduced the session.
+"""
 
 
 MayDiffer = Callable[[Store, Store, int], bool]
-"""Tells whether the guarantees allow every difference between two stores, at a given time."""
+"""Returns whether the guarantees allow every difference between two stores at a given time."""
 
 
-def examined(
+def check_current_state(
     hosts: Sequence[Host], now: int, report: Report, may_differ: MayDiffer, *, intact: bool
 ) -> Iterator[Broken]:
-    """The violations in the present state of the nodes; `intact`: no datagram was ever
-    corrupted.
+    """Yield the violations in the current state of the nodes.
+
+    `intact` means that the network has never corrupted a datagram.
     """
     peers = [(host, host.peer) for host in hosts if host.running and host.peer is not None]
     # A member without a configured name may change its name while datagrams are in flight.
-    allowed = (*ALLOWED, *["not for us"] * any(host.hostname for host in hosts))
+    allowed = (*EXPECTED_DROP_REASONS, *["not for us"] * any(host.hostname for host in hosts))
     for host, peer in peers:
         report.checked("sound", "self-alive", *["clean"] * intact)
-        for name, detail in (*_unsound(peer), *_unclean(peer, allowed, intact=intact)):
+        for name, detail in (
+            *_check_consistency(peer),
+            *_check_drops(peer, allowed, intact=intact),
+        ):
             yield Broken(invariant_of(name), host.name, now, detail)
-    for name, host, detail in (*_unequal(peers, may_differ, now), *_invented(peers)):
+    for name, host, detail in (
+        *_check_digests(peers, may_differ, now),
+        *_check_incarnations(peers),
+    ):
         yield Broken(invariant_of(name), host.name, now, detail)
 
 
-def _unsound(peer: Peer) -> Iterator[tuple[str, str]]:
+def _check_consistency(peer: Peer) -> Iterator[tuple[str, str]]:
     try:
         peer.check()
-    except AssertionError as broken:
-        yield "sound", str(broken).partition("\n")[0] or "an assertion without a message"
+    except AssertionError as error:
+        yield "sound", str(error).partition("\n")[0] or "an assertion without a message"
 
 
-def _unclean(peer: Peer, allowed: Sequence[str], *, intact: bool) -> Iterator[tuple[str, str]]:
-    # Some reasons occur without corruption. "refusal unknown": a host refuses every datagram for a
-    # process that is gone, and only refused probes are recognised. "stale": a pull that arrives
-    # after the next one is answered once. "own name": a member that was behind a NAT tries to join
-    # at the address that it had there. "unpaired": a datagram is for an earlier boot. "repeated":
-    # the network has delivered one before. "not introduced": it has lost the one before.
+def _check_drops(peer: Peer, allowed: Sequence[str], *, intact: bool) -> Iterator[tuple[str, str]]:
     dropped = {
         reason: count
         for reason, count in peer.statistics().dropped.items()
@@ -55,10 +74,10 @@ def _unclean(peer: Peer, allowed: Sequence[str], *, intact: bool) -> Iterator[tu
         yield "clean", f"dropped {dropped}"
 
 
-def _unequal(
+def _check_digests(
     peers: Sequence[tuple[Host, Peer]], may_differ: MayDiffer, now: int
 ) -> Iterator[tuple[str, Host, str]]:
-    """Nodes with equal causal contexts and different digests."""
+    """Yield the nodes that have equal causal contexts but different digests."""
     first: dict[tuple[object, ...], tuple[Host, str]] = {}
     for host, peer in peers:
         digest = peer.digest()
@@ -67,23 +86,27 @@ def _unequal(
             yield "equal-state", host, f"digest {digest}, but {expected} at {other.name}"
 
 
-def _invented(peers: Sequence[tuple[Host, Peer]]) -> Iterator[tuple[str, Host, str]]:
-    """Nodes that do not consider themselves alive, or list a greater incarnation of another than
-    that one has itself.
+def _check_incarnations(peers: Sequence[tuple[Host, Peer]]) -> Iterator[tuple[str, Host, str]]:
+    """Yield the nodes that do not consider themselves alive, or that list a higher incarnation for
+    a member than the member has itself.
     """
     views = [(host, peer.members()) for host, peer in peers]
     own = {
-        (member.name, member.id): member  # after a disk was cloned, two members have the same id
+        # The ID alone is not unique, because a cloned disk gives two members the same ID.
+        (member.name, member.id): member
         for host, members in views
         for member in members
-        # Incarnations start again with each boot, and a table may still show the boot before.
+        # Incarnations start over with each boot, and a table may still show the previous boot.
         if member.name == host.member and host.boots == 1
     }
     for host, members in views:
         for member in members:
             itself = own.get((member.name, member.id), member)
             if member.name == host.member and member.state != "alive":
-                yield "self-alive", host, f"it considers itself {member.state}"
+                yield "self-alive", host, f"the member considers itself {member.state}"
             if member.incarnation > itself.incarnation:
-                detail = f"{member.name} at {member.incarnation}, itself at {itself.incarnation}"
+                detail = (
+                    f"{member.name} is listed with incarnation {member.incarnation}, "
+                    f"but has only reached {itself.incarnation}"
+                )
                 yield "own-word", host, detail

@@ -1,33 +1,32 @@
 """Mutants of garbage collection: counter lanes, tombstones, expiry and rights. See `mutants`.
 
-The numbers refer to the rules in `coterie.gossip.replication.lanes`.
+The rule numbers refer to the module docstring of `coterie.gossip.replication.lanes`.
 """
 
 from coterie.crdt.lanes import LaneWriter
 from coterie.gossip.cluster_clock import CommonClock
 from coterie.gossip.coordination.quota_grants import Quotas
-from coterie.gossip.replication import absences
-from coterie.gossip.replication import expiry as endings
+from coterie.gossip.replication import absences, expiry
 from coterie.gossip.replication.absences import Absences
 from coterie.gossip.replication.counter_rights import Rights
 from coterie.gossip.replication.lanes import YES, Lanes
 from coterie.gossip.replication.stability import Stability
 
 
-def wrap(patch, cls, name, then):
-    """Call `then(self)` after each call of a method."""
-    honest = getattr(cls, name)
+def wrap(patch, cls, name, after):
+    """Call `after(self)` after each call of the method `name` of `cls`."""
+    original = getattr(cls, name)
 
     def method(self, *args, **kwargs):
-        result = honest(self, *args, **kwargs)
-        then(self)
+        result = original(self, *args, **kwargs)
+        after(self)
         return result
 
     patch.setattr(cls, name, method)
 
 
 def lanes_belong_to_names(patch):
-    """Rule 1: a process continues the lane of the previous process with its name."""
+    """Rule 1: continue the lane of the previous process with the same name."""
 
     def name_lane(self):
         self._created = self._writer.lane = self._membership.me.name
@@ -36,18 +35,18 @@ def lanes_belong_to_names(patch):
 
 
 def keeps_a_lane_after_its_handoff(patch):
-    """Rule 2: the previous owner still uses a lane, and hands it off again."""
+    """Rule 2: keep using a lane after its handoff, and hand the lane off again."""
     patch.setattr(Lanes, "_disown", lambda self, lane: None)
 
 
 def takes_a_lane_without_catching_up(patch):
-    """Rules 3 and 6d: a recipient uses a lane before it has seen all increments in it."""
-    honest = Lanes._owns
-    patch.setattr(Lanes, "_owns", lambda self, lane: honest(self, lane) is not False)
+    """Rules 3 and 6: use a received lane before seeing all of its increments."""
+    original = Lanes._owns
+    patch.setattr(Lanes, "_owns", lambda self, lane: original(self, lane) is not False)
 
 
 def collects_the_parts_of_other_lanes(patch):
-    """Rule 4: each member removes the reset parts of all lanes, once all members have seen them."""
+    """Rule 4: remove the stable reset parts of all lanes, not only of owned lanes."""
 
     def collect(self, now):
         for keys in self._writer.tombstones.values():
@@ -58,17 +57,17 @@ def collects_the_parts_of_other_lanes(patch):
 
 
 def reuses_the_key_of_a_reset_part(patch):
-    """Rule 5: a lane has the same key in a counter for ever."""
+    """Rule 5: always use the same key for a lane's part of a counter."""
     patch.setattr(LaneWriter, "new_part", lambda self: self.prefix() + b"0")
 
 
 def omits_acceptors_that_left(patch):
-    """Rule 6: only the members that still run are acceptors of a parked lane."""
+    """Rule 6: list only running members as acceptors of a parked lane."""
     patch.setattr(Absences, "recent_directories", lambda self: [])
 
 
 def claims_without_all_acceptors(patch):
-    """Rule 6a: a keeper claims a parked lane without a confirmation from any other acceptor."""
+    """Rule 6: claim a parked lane without confirmation from the other acceptors."""
 
     def claimable(self):
         running = self._directories()
@@ -83,21 +82,21 @@ def claims_without_all_acceptors(patch):
 
 
 def confirms_a_claim_before_saving_it(patch):
-    """Rule 6b: an acceptor confirms a claim that is not on its disk yet."""
+    """Rule 6: confirm a claim before it has been persisted."""
 
     def skip_the_disk(self):
-        self._when_saved = lambda do, now: do(now)
+        self._when_saved = lambda callback, now: callback(now)
 
     wrap(patch, Lanes, "__init__", skip_the_disk)
 
 
 def confirms_competing_claims(patch):
-    """Rule 6c: a claim counts although its record has another version."""
-    honest = Lanes._on_record
+    """Rule 6: accept a claim even though its record has a concurrent version."""
+    original = Lanes._on_record
 
     def on_record(self, lane):
         claimed = self._records.get(lane)
-        honest(self, lane)
+        original(self, lane)
         if claimed is not None and claimed.owner == self._store.replica and claimed.acceptors:
             self._records.setdefault(lane, claimed)
 
@@ -109,33 +108,33 @@ def confirms_competing_claims(patch):
 
 
 def waits_for_no_absent_directory(patch):
-    """Tombstones are kept only for the members in the member table, as in release 0.3.0."""
+    """Keep tombstones only for the members in the member table, as release 0.3.0 did."""
     patch.setattr(Absences, "awaited", lambda self: [])
 
 
 def any_leave_counts_as_a_handoff(patch):
-    """A member that left is not awaited, even if no other member has its last writes."""
+    """Stop waiting for a departed member even if no other member has its last writes."""
     patch.setattr(absences, "has_unsent", lambda more: False)
 
 
 def expires_by_its_own_clock(patch):
-    """A member drops entries without the clocks of a majority, as in release 0.3.0."""
+    """Drop expired entries without confirmation from a majority of clocks, as release 0.3.0 did."""
     patch.setattr(CommonClock, "confirmed", CommonClock.certain)
-    patch.setattr(endings, "OVERDUE_GRACE", 0)
+    patch.setattr(expiry, "OVERDUE_GRACE", 0)
 
 
 def remembers_its_start_by_the_wall_clock(patch):
-    """A member whose clock is behind at its start promises quotas of a window a second time."""
-    honest = Quotas.__init__
+    """Grant the quotas of a window twice if the wall clock was behind at startup."""
+    original = Quotas.__init__
 
     def init(self, shared, store, expected, uptime=None):
-        honest(self, shared, store, expected)
+        original(self, shared, store, expected)
 
     patch.setattr(Quotas, "__init__", init)
 
 
 def a_successor_is_no_heir(patch):
-    """Rights that reach a member after it has left stay with it, as in release 0.3.0."""
+    """Strand the rights sent to a member after its leave, as release 0.3.0 did."""
 
     def forget_heirs(self):
         self._inherited &= self._adopted.keys()
@@ -144,5 +143,5 @@ def a_successor_is_no_heir(patch):
 
 
 def forgets_its_earlier_replicas_at_once(patch):
-    """A directory forgets its earlier replicas before the rights for them have arrived."""
+    """Forget a directory's previous replicas before the rights sent to them have arrived."""
     patch.setattr(Stability, "has_heard_from_all", lambda self, now: True)

@@ -1,4 +1,4 @@
-"""Mutants of presence, ownership and elections; see `mutants`."""
+"""Mutants of presence, ownership and elections. See `mutants`."""
 
 from coterie.gossip.coordination.elections import Elections
 from coterie.gossip.coordination.ownership import Ownership
@@ -7,12 +7,12 @@ from coterie.gossip.member import replica_name
 
 
 def entries_belong_to_names(patch):
-    """The entries of a member stay when its process ends and another one has its name."""
-    honest = Presences._look_at_members
+    """Keep the presence entries of an exited process if a new process has the same name."""
+    original = Presences._look_at_members
 
-    def look(self):
+    def patched(self):
         before = dict(self._running)
-        honest(self)
+        original(self)
         names = {name: replica for replica, name in self._running.items()}
         for replica, name in before.items():
             if replica not in self._running and name in names:
@@ -20,15 +20,15 @@ def entries_belong_to_names(patch):
                 for key, held in self._held.get(replica, {}).items():
                     self._show(key, None, held)
 
-    patch.setattr(Presences, "_look_at_members", look)
+    patch.setattr(Presences, "_look_at_members", patched)
 
 
-def entries_of_the_dead_stay(patch):
-    """Entries stay when their member has failed."""
-    honest = Presences._look_at_members
+def keeps_entries_of_failed_members(patch):
+    """Keep the presence entries of a failed member."""
+    original = Presences._look_at_members
 
-    def look(self):
-        honest(self)
+    def patched(self):
+        original(self)
         for claim in self._membership.failed():
             replica = replica_name(claim.more)
             if replica not in self._running:
@@ -36,47 +36,47 @@ def entries_of_the_dead_stay(patch):
                 for key, held in self._held.get(replica, {}).items():
                     self._show(key, None, held)
 
-    patch.setattr(Presences, "_look_at_members", look)
+    patch.setattr(Presences, "_look_at_members", patched)
 
 
-def nobody_is_asked(patch):
-    """A candidate leads as soon as it has claimed a term."""
+def leads_without_confirmation(patch):
+    """Let a candidate lead as soon as it has claimed a term."""
     patch.setattr(Elections, "_is_confirmed", lambda self, candidacy, now: True)
 
 
-def nobody_gives_way(patch):
-    """A leader goes on although another one has a later term."""
-    honest = Elections.resign
+def leader_ignores_later_terms(patch):
+    """Keep leading even though another leader has a later term."""
+    original = Elections.resign
 
     def resign(self, candidacy, why="it resigned"):
         if "later term" not in why:
-            honest(self, candidacy, why)
+            original(self, candidacy, why)
 
     patch.setattr(Elections, "resign", resign)
 
 
-def terms_are_of_the_wall_clock(patch):
-    """A term is the time of the wall clock, whatever was seen."""
-    honest = Elections._claim
+def terms_use_the_wall_clock(patch):
+    """Take terms from the wall clock, regardless of the terms already seen."""
+    original = Elections._claim
 
     def claim(self, candidacy, now):
         clock, tick = self._store.clock, type(self._store.clock).tick
         try:
             type(clock).tick = lambda self, after=0: self.wall()
-            honest(self, candidacy, now)
+            original(self, candidacy, now)
         finally:
             type(clock).tick = tick
 
     patch.setattr(Elections, "_claim", claim)
 
 
-def owners_stay(patch):
-    """The members that may own keys are looked up once."""
-    honest = Ownership.forget
+def never_refreshes_owners(patch):
+    """Never refresh the cached list of members that may own keys."""
+    original = Ownership.forget
 
     def forget(self):
         self._version = self._membership.version
         if not self._candidates:
-            honest(self)
+            original(self)
 
     patch.setattr(Ownership, "forget", forget)

@@ -1,4 +1,4 @@
-"""Mutants of the replicated data; see `mutants`."""
+"""Mutants of the replicated data. See `mutants`."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from coterie.gossip.replication.range_sync_client import Comparisons
 from tests.crdt import broken_kernel
 
 
-def removals_are_not_told(patch: Any) -> None:
-    """Messages leave out removals."""
-    honest = Store.leaf
+def does_not_send_removals(patch: Any) -> None:
+    """Leave removals out of outgoing messages."""
+    original = Store.leaf
 
     def leaf(self: Store, key: bytes, spans: Any) -> tuple[Entry, Mark]:
-        entry, mark = honest(self, key, spans)
+        entry, mark = original(self, key, spans)
         return entry, Mark(beyond=mark.beyond)
 
     patch.setattr(Store, "leaf", leaf)
 
 
-def removals_are_not_heard(patch: Any) -> None:
-    """A write stays although the other replica has seen it and no longer has it."""
+def ignores_received_removals(patch: Any) -> None:
+    """Keep a write even though the sender has seen and removed the write."""
 
     def joined(mine: Entry, seen: Any, ahead: Any, theirs: Entry, known: Any) -> Entry:
         return join_entries(mine, seen, ahead, theirs, NOTHING)
@@ -34,8 +34,8 @@ def removals_are_not_heard(patch: Any) -> None:
     patch.setattr(kernel_module, "join_entries", joined)
 
 
-def dead_writes_return(patch: Any) -> None:
-    """A write that was seen and deleted is accepted as new."""
+def resurrects_removed_writes(patch: Any) -> None:
+    """Accept a write as new even though it was already seen and removed."""
 
     def joined(mine: Entry, seen: Any, ahead: Any, theirs: Entry, known: Any) -> Entry:
         return join_entries(mine, NOTHING, NOTHING, theirs, known)
@@ -43,17 +43,17 @@ def dead_writes_return(patch: Any) -> None:
     patch.setattr(kernel_module, "join_entries", joined)
 
 
-def knows_nothing_ahead(patch: Any) -> None:
-    """Replicas forget what they learn of a key ahead of their causal context."""
+def forgets_per_key_contexts(patch: Any) -> None:
+    """Forget the dots of a key that arrive ahead of the causal context."""
     patch.setattr(Kernel, "_learn", lambda self, *rest: False)
 
 
-def sees_all_that_it_hears_of(patch: Any) -> None:
-    """The whole context of a sender counts as seen, also for keys that the message left out."""
-    honest = Kernel._join_leaves
+def adopts_the_full_sender_context(patch: Any) -> None:
+    """Mark the sender's full context as seen, even for keys that the message left out."""
+    original = Kernel._join_leaves
 
     def join_leaves(self: Kernel, fragment: Fragment) -> bool:
-        changed = honest(self, fragment)
+        changed = original(self, fragment)
         for replica, low, high in list(fragment.known.beyond(self.context)):
             for counter in range(low, high + 1):
                 self._closed(next(fragment.leaves())[0], [(replica, counter, counter)])
@@ -64,23 +64,23 @@ def sees_all_that_it_hears_of(patch: Any) -> None:
 
 
 def leaves_are_not_saved(patch: Any) -> None:
-    """The disk keeps events, but not the writes in them."""
+    """Persist the causal context, but not the writes."""
     patch.setattr(Store, "_leaf_record", lambda self, key: None)
 
 
-def decrements_do_not_count(patch: Any) -> None:
-    """A decrement changes nothing."""
-    honest = PNCounter._add
-    patch.setattr(PNCounter, "_add", lambda self, up, down: honest(self, up, 0))
+def ignores_decrements(patch: Any) -> None:
+    """Ignore decrements."""
+    original = PNCounter._add
+    patch.setattr(PNCounter, "_add", lambda self, up, down: original(self, up, 0))
 
 
-def discards_nothing(patch: Any) -> None:
-    """A discarded element stays in the set."""
+def ignores_discards(patch: Any) -> None:
+    """Keep a discarded element in the set."""
     patch.setattr(ORSet, "discard", lambda self, element: None)
 
 
 def spends_the_rights_of_others(patch: Any) -> None:
-    """Rights that were transferred to any replica count as transferred to this one."""
+    """Count the rights transferred to any replica as transferred to the local replica."""
 
     def rights(self: BoundedCounter) -> int:
         rows = self._rows()
@@ -91,13 +91,13 @@ def spends_the_rights_of_others(patch: Any) -> None:
     patch.setattr(BoundedCounter, "rights", property(rights))
 
 
-def resets_remember_nothing(patch: Any) -> None:
-    """After a reset, or a delete of its map, a counter forgets what it had counted before."""
+def reset_forgets_observed_totals(patch: Any) -> None:
+    """Forget the observed totals when a counter is reset or deleted from its map."""
     patch.setattr(PNCounter, "taken_back", classmethod(lambda cls, entry: (0, 0, 0, 0)))
 
 
 def keeps_one_of_concurrent_writes(patch: Any) -> None:
-    """Of concurrent writes under a key, only the greatest is kept."""
+    """Keep only the greatest of the concurrent writes under a key."""
 
     def joined(mine: Entry, seen: Any, ahead: Any, theirs: Entry, known: Any) -> Entry:
         return join_entries(mine, seen, ahead, theirs, known)[:1]
@@ -106,23 +106,23 @@ def keeps_one_of_concurrent_writes(patch: Any) -> None:
 
 
 def digest_forgets_removals(patch: Any) -> None:
-    """The digest still includes removed entries."""
-    honest = Store.digest
+    """Keep removed entries in the digest."""
+    original = Store.digest
 
     def digest(self: Store) -> str:
         for key in [key for key in self.hashes.changed if key not in self.entries]:
             del self.hashes.changed[key]
-        return honest(self)
+        return original(self)
 
     patch.setattr(Store, "digest", digest)
 
 
-def misses_the_last_key(patch: Any) -> None:
-    """The answer to a pull leaves out the last of several keys."""
-    honest = Store.missing
+def pull_response_omits_last_key(patch: Any) -> None:
+    """Leave the last key out of the response to a pull."""
+    original = Store.missing
 
     def missing(self: Store, theirs: CausalContext) -> Missing:
-        keys, more = honest(self, theirs)
+        keys, more = original(self, theirs)
         if len(keys) > 1:
             keys.popitem()
         else:
@@ -133,26 +133,26 @@ def misses_the_last_key(patch: Any) -> None:
 
 
 def batches_are_sent_in_parts(patch: Any) -> None:
-    """Each key of a batch is sent by itself."""
+    """Send each key of a batch separately."""
     broken_kernel.sends_a_batch_in_parts(patch)
 
 
-def batches_are_passed_on_in_parts(patch: Any) -> None:
-    """A member forgets which of the writes of others belong together."""
+def batches_are_forwarded_in_parts(patch: Any) -> None:
+    """Forget which remote writes belong to the same batch."""
     broken_kernel.passes_a_batch_on_in_parts(patch)
 
 
-def comparisons_show_parts_of_batches(patch: Any) -> None:
-    """A member that compares all keys takes over each range when it arrives."""
-    honest = Comparisons._begin_round
+def range_sync_exposes_partial_batches(patch: Any) -> None:
+    """Merge each range of a range sync on arrival, without buffering."""
+    original = Comparisons._begin_round
 
     def begin(self: Comparisons) -> None:
-        honest(self)
+        original(self)
         self._kept = None
 
     patch.setattr(Comparisons, "_begin_round", begin)
 
 
-def a_key_is_not_put_back(patch: Any) -> None:
-    """After an error, the last key that a batch changed keeps its new value."""
+def rollback_skips_a_key(patch: Any) -> None:
+    """Do not restore the last changed key when a batch is rolled back."""
     broken_kernel.forgets_a_key_when_it_undoes(patch)

@@ -1,4 +1,7 @@
-"""Mutants of sealed disks; see `mutants`. The simulator has no files, so unit tests catch them."""
+"""Mutants of encryption at rest. See `mutants`.
+
+The simulator does not use real files, so unit tests catch these mutants.
+"""
 
 from __future__ import annotations
 
@@ -9,24 +12,25 @@ from coterie.node.storage import disk
 from coterie.node.storage.encryption import DiskKey
 
 
-def shows_the_secret(patch: Any) -> None:
-    """The keyring is saved in clear beside the sealed records."""
-    seal = DiskKey.seal
+def saves_keyring_as_plaintext(patch: Any) -> None:
+    """Save the keyring as plaintext next to the encrypted records."""
+    original = DiskKey.seal
 
-    def seals(self: DiskKey, records: Mapping[bytes, bytes | None]) -> dict[bytes, bytes | None]:
-        return seal(self, records) | {key: records[key] for key in (b"k",) if key in records}
+    def patched(self: DiskKey, records: Mapping[bytes, bytes | None]) -> dict[bytes, bytes | None]:
+        return original(self, records) | {key: records[key] for key in (b"k",) if key in records}
 
-    patch.setattr(DiskKey, "seal", seals)
+    patch.setattr(DiskKey, "seal", patched)
 
 
-def leaves_traces(patch: Any) -> None:
-    """What earlier starts have saved in clear stays in the file that a migration leaves."""
+def leaves_legacy_file_unencrypted(patch: Any) -> None:
+    """Leave plaintext from previous runs in the legacy file after a migration."""
     patch.setattr(disk, "seal_former", lambda *_: None)
 
 
-_T = "tests/node/test_encryption_at_rest.py::"
+_AT_REST_TESTS = "tests/node/test_encryption_at_rest.py::"
 
-NOTICED = {
-    shows_the_secret: _T + "test_nothing_is_readable_on_a_sealed_disk[False]",
-    leaves_traces: _T + "test_the_file_of_an_earlier_release_is_sealed_too",
+CAUGHT_BY = {
+    saves_keyring_as_plaintext: _AT_REST_TESTS + "test_nothing_is_readable_on_a_sealed_disk[False]",
+    leaves_legacy_file_unencrypted: _AT_REST_TESTS
+    + "test_the_file_of_an_earlier_release_is_sealed_too",
 }

@@ -1,7 +1,7 @@
-"""Mutants of the channel: broken rules for repetitions, secrets and expulsions; see `mutants`.
+"""Mutants of replay protection, secrets and expulsion. See `mutants`.
 
-Unit tests catch all of them: a mistake here shows only in a history with a thief, or where somebody
-repeats datagrams.
+Unit tests catch all of these mutants. The defects only show when an attacker has stolen a secret or
+replays datagrams.
 """
 
 from __future__ import annotations
@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from coterie.gossip.encryption import keyring
-from coterie.gossip.encryption import keyring_sync as keys
-from coterie.gossip.encryption import sessions as pairs
+from coterie.gossip.encryption import keyring, keyring_sync, sessions
 from coterie.gossip.encryption.key_rotation import KeyRotation
 from coterie.gossip.encryption.keyring import Keyring
 from coterie.gossip.encryption.keyring_sync import Keys
@@ -24,17 +22,17 @@ from coterie.gossip.outbox import Outbox
 from coterie.gossip.wire.messages import Join, decode_datagram
 
 
-def numbers_are_not_looked_at(patch: Any) -> None:
-    """A datagram of a pair counts as often as it arrives."""
+def skips_replay_check(patch: Any) -> None:
+    """Accept a session datagram every time it arrives."""
     patch.setattr(Pair, "is_new", lambda self, number: True)
 
 
-def numbers_count_too_early(patch: Any) -> None:
-    """A number is taken before the datagram has opened."""
-    honest = Pair.is_new
+def advances_replay_window_before_decrypting(patch: Any) -> None:
+    """Mark a sequence number as used before the datagram has been authenticated."""
+    original = Pair.is_new
 
     def is_new(self: Pair, number: int) -> bool:
-        new = honest(self, number)
+        new = original(self, number)
         if new:
             self.take(number)
         return new
@@ -42,22 +40,22 @@ def numbers_count_too_early(patch: Any) -> None:
     patch.setattr(Pair, "is_new", is_new)
 
 
-def calls_list_the_caller(patch: Any) -> None:
-    """A call is enough to become a member."""
-    honest = Inbox._open_call
+def join_request_alone_adds_member(patch: Any) -> None:
+    """Add the sender of a join request to the member table without a handshake."""
+    original = Inbox._open_call
 
     def open_call(self: Inbox, datagram: bytes, source: Any, now: int) -> Any:
         plain, _ = self._channel.open_call(datagram)
         for message in decode_datagram(plain).messages:
             if isinstance(message, Join):
                 self._membership.apply(message.claim, now)
-        return honest(self, datagram, source, now)
+        return original(self, datagram, source, now)
 
     patch.setattr(Inbox, "_open_call", open_call)
 
 
-def secrets_speak_for_members_of_pairs(patch: Any) -> None:
-    """What is sealed as in release 0.2.0 is taken from a member that knows pairs."""
+def accepts_legacy_envelope_from_any_member(patch: Any) -> None:
+    """Accept the envelope of release 0.2.0 from a member that supports session keys."""
 
     def open_call(self: Inbox, datagram: bytes, _: Any, __: int) -> Any:
         return decode_datagram(self._channel.open_call(datagram)[0])
@@ -65,62 +63,64 @@ def secrets_speak_for_members_of_pairs(patch: Any) -> None:
     patch.setattr(Inbox, "_open_call", open_call)
 
 
-def the_expelled_make_keyrings(patch: Any) -> None:
-    """A keyring counts although its author was expelled."""
+def accepts_keyring_from_expelled_member(patch: Any) -> None:
+    """Accept a keyring whose author has been expelled."""
     patch.setattr(keyring, "is_in", lambda key, out: False)
 
 
-def anybody_makes_keyrings(patch: Any) -> None:
-    """A keyring counts whoever made it."""
+def accepts_keyring_from_unknown_author(patch: Any) -> None:
+    """Accept a keyring regardless of its author."""
     patch.setattr(Keys, "_knows", lambda self, author: True)
 
 
-def versions_count_before_expulsions(patch: Any) -> None:
-    """The greater version wins, whatever was expelled."""
-    patch.setattr(keys, "later", lambda own, other, me: max(own, other, key=lambda k: k.order))
+def keyring_version_outranks_expulsions(patch: Any) -> None:
+    """Prefer the keyring with the higher version, regardless of expulsions."""
+    patch.setattr(
+        keyring_sync, "later", lambda own, other, me: max(own, other, key=lambda k: k.order)
+    )
 
 
-def keyrings_of_one_version_stay(patch: Any) -> None:
-    """Of two keyrings with one version, each member keeps its own."""
-    honest = keyring.later
+def keeps_own_keyring_on_version_tie(patch: Any) -> None:
+    """Keep the local keyring when two keyrings have the same version."""
+    original = keyring.later
 
     def later(own: Keyring, other: Keyring, me: Identity) -> Keyring:
         same = (own.out, own.version) == (other.out, other.version)
-        return own if same else honest(own, other, me)
+        return own if same else original(own, other, me)
 
-    patch.setattr(keys, "later", later)
-
-
-def expulsions_of_one_side_count(patch: Any) -> None:
-    """If both sides of a partition expelled somebody, the greater keyring wins alone."""
-    honest = keyring.later
-
-    def later(own: Keyring, other: Keyring, me: Identity) -> Keyring:
-        won = honest(own, other, me)
-        return won if won in (own, other) else max(own, other, key=lambda k: k.order)
-
-    patch.setattr(keys, "later", later)
+    patch.setattr(keyring_sync, "later", later)
 
 
-def joined_keyrings_let_anyone_in(patch: Any) -> None:
-    """After expulsions on both sides, a secret is enough to get in."""
-    honest = keyring.later
+def does_not_merge_expulsions(patch: Any) -> None:
+    """Pick one keyring instead of merging when both sides of a partition have expelled a member."""
+    original = keyring.later
 
     def later(own: Keyring, other: Keyring, me: Identity) -> Keyring:
-        won = honest(own, other, me)
-        return won if won in (own, other) else won._replace(closed=False).signed(me)
+        winner = original(own, other, me)
+        return winner if winner in (own, other) else max(own, other, key=lambda k: k.order)
 
-    patch.setattr(keys, "later", later)
+    patch.setattr(keyring_sync, "later", later)
 
 
-def nobody_is_dropped(patch: Any) -> None:
-    """Members that a new keyring does not name stay."""
+def merged_keyring_stays_open(patch: Any) -> None:
+    """Admit any holder of a secret after both sides of a partition have expelled a member."""
+    original = keyring.later
+
+    def later(own: Keyring, other: Keyring, me: Identity) -> Keyring:
+        winner = original(own, other, me)
+        return winner if winner in (own, other) else winner._replace(closed=False).signed(me)
+
+    patch.setattr(keyring_sync, "later", later)
+
+
+def keeps_expelled_members(patch: Any) -> None:
+    """Keep the members that a new keyring does not list."""
     patch.setattr(Pairs, "shut_others", lambda self, stay: None)
     patch.setattr(Membership, "expel", lambda self, claim, now: None)
 
 
-def numbers_of_the_expelled_are_forgotten(patch: Any) -> None:
-    """What an expelled member said can be repeated."""
+def forgets_replay_windows_of_expelled_members(patch: Any) -> None:
+    """Forget the sessions of an expelled member, so that its datagrams can be replayed."""
 
     def shut_others(self: Pairs, stay: Collection[bytes]) -> None:
         self._forget([pair for pair in self._pairs.values() if pair.other not in stay])
@@ -128,77 +128,78 @@ def numbers_of_the_expelled_are_forgotten(patch: Any) -> None:
     patch.setattr(Pairs, "shut_others", shut_others)
 
 
-def members_with_another_keyring_bring_in_others(patch: Any) -> None:
-    """Claims count whatever keyring their teller has."""
+def accepts_claims_regardless_of_keyring(patch: Any) -> None:
+    """Accept all claims from a sender that has a different keyring."""
     patch.setattr(Keys, "_counts", lambda self, claim, sender, epoch: True)
 
 
 def removed_secrets_are_forgotten(patch: Any) -> None:
-    """A member that missed a change cannot come back."""
+    """Forget removed secrets, which locks out any member that missed a rotation."""
     patch.setattr(Channel, "call_keys", lambda self: [*self._keys])
 
 
-def removed_secrets_let_anyone_in(patch: Any) -> None:
-    """A removed secret lets in members that the keyring does not name."""
+def removed_secrets_admit_anyone(patch: Any) -> None:
+    """Let a removed secret admit members that the keyring does not list."""
     patch.setattr(Channel, "lets_in", lambda self, key, member: True)
 
 
-def nobody_renews_its_key(patch: Any) -> None:
-    """A member that goes on from a snapshot uses its numbers again."""
+def never_rotates_session_key(patch: Any) -> None:
+    """Never rotate the key, so that a member resumed from a snapshot reuses sequence numbers."""
     patch.setattr(KeyRotation, "renewed", lambda self, now: self._membership.me.more)
 
 
-def whoever_is_spoken_to_is_heard(patch: Any) -> None:
-    """An expelled member may answer what it is told."""
+def accepts_replies_from_expelled_members(patch: Any) -> None:
+    """Accept an expelled member's replies to the datagrams sent to it."""
     patch.setattr(Outbox, "_is_heard", lambda self, name: True)
 
 
 def both_directions_have_one_key(patch: Any) -> None:
-    """What a member says can be sent back to it."""
-    honest = pairs._direction
+    """Use the same key in both directions, which allows reflection attacks."""
+    original = sessions._direction
 
     def direction(shared: bytes, sender: bytes, receiver: bytes) -> tuple[bytes, bytes]:
-        return honest(shared, *sorted((sender, receiver)))
+        return original(shared, *sorted((sender, receiver)))
 
-    patch.setattr(pairs, "_direction", direction)
-
-
-def nonces_are_random_alone(patch: Any) -> None:
-    """Two copies of a running machine seal two texts with one nonce."""
-    patch.setattr(pairs, "drawn_nonce", lambda entropy, key, plain, size: entropy(16)[:size])
+    patch.setattr(sessions, "_direction", direction)
 
 
-_T = "tests/gossip/encryption/"
-_H = _T + "test_histories.py::test_"
-_ONE = _H + "a_thief_stays_out_wherever_nobody_was_cut_off_with_it"
-_TWO = _H + "two_operators_on_two_sides_end_with_one_keyring"
+def nonces_ignore_the_plaintext(patch: Any) -> None:
+    """Use purely random nonces, so that two clones of a running VM reuse a nonce."""
+    patch.setattr(sessions, "drawn_nonce", lambda entropy, key, plain, size: entropy(16)[:size])
 
-NOTICED = {
-    secrets_speak_for_members_of_pairs: _T
+
+_TEST_DIR = "tests/gossip/encryption/"
+_HISTORY_TESTS = _TEST_DIR + "test_histories.py::test_"
+_THIEF_TEST = _HISTORY_TESTS + "a_thief_stays_out_wherever_nobody_was_cut_off_with_it"
+_TWO_OPERATORS_TEST = _HISTORY_TESTS + "two_operators_on_two_sides_end_with_one_keyring"
+
+CAUGHT_BY = {
+    accepts_legacy_envelope_from_any_member: _TEST_DIR
     + "test_keys.py::test_who_has_the_secret_does_not_speak_for_a_member",
-    the_expelled_make_keyrings: _T
+    accepts_keyring_from_expelled_member: _TEST_DIR
     + "test_keyring.py::test_who_is_expelled_cannot_name_itself_again",
-    both_directions_have_one_key: _T
+    both_directions_have_one_key: _TEST_DIR
     + "test_pairs.py::test_a_datagram_that_is_sent_back_to_its_sender_does_not_open",
-    nonces_are_random_alone: _T
+    nonces_ignore_the_plaintext: _TEST_DIR
     + "test_pairs.py::test_two_copies_of_a_machine_use_no_nonce_for_two_texts",
-    anybody_makes_keyrings: _T + "test_keys.py::test_a_keyring_of_a_stranger_does_not_count",
-    members_with_another_keyring_bring_in_others: _T + "test_keys.py::"
+    accepts_keyring_from_unknown_author: _TEST_DIR
+    + "test_keys.py::test_a_keyring_of_a_stranger_does_not_count",
+    accepts_claims_regardless_of_keyring: _TEST_DIR + "test_keys.py::"
     "test_a_member_with_another_keyring_speaks_for_itself_and_those_that_ours_names",
-    whoever_is_spoken_to_is_heard: _T
+    accepts_replies_from_expelled_members: _TEST_DIR
     + "test_keys.py::test_an_expelled_member_that_is_spoken_to_is_not_heard",
-    nobody_renews_its_key: _T + "test_keys.py::"
+    never_rotates_session_key: _TEST_DIR + "test_keys.py::"
     "test_a_member_that_goes_on_from_a_snapshot_is_told_and_renews_its_key",
-    numbers_are_not_looked_at: _ONE + "[0]",
-    numbers_count_too_early: _ONE + "[0]",
-    calls_list_the_caller: _ONE + "[0]",
-    nobody_is_dropped: _ONE + "[0]",
-    removed_secrets_are_forgotten: _ONE + "[0]",
-    removed_secrets_let_anyone_in: _ONE + "[0]",
-    versions_count_before_expulsions: _TWO + "[0]",
-    numbers_of_the_expelled_are_forgotten: _TWO + "[0]",
-    expulsions_of_one_side_count: _TWO + "[1]",
-    joined_keyrings_let_anyone_in: _TWO + "[1]",
-    keyrings_of_one_version_stay: _TWO + "[3]",
+    skips_replay_check: _THIEF_TEST + "[0]",
+    advances_replay_window_before_decrypting: _THIEF_TEST + "[0]",
+    join_request_alone_adds_member: _THIEF_TEST + "[0]",
+    keeps_expelled_members: _THIEF_TEST + "[0]",
+    removed_secrets_are_forgotten: _THIEF_TEST + "[0]",
+    removed_secrets_admit_anyone: _THIEF_TEST + "[0]",
+    keyring_version_outranks_expulsions: _TWO_OPERATORS_TEST + "[0]",
+    forgets_replay_windows_of_expelled_members: _TWO_OPERATORS_TEST + "[0]",
+    does_not_merge_expulsions: _TWO_OPERATORS_TEST + "[1]",
+    merged_keyring_stays_open: _TWO_OPERATORS_TEST + "[1]",
+    keeps_own_keyring_on_version_tie: _TWO_OPERATORS_TEST + "[3]",
 }
-"""The mutants, each with the test that catches it."""
+"""The unit test that catches each mutant."""

@@ -1,4 +1,4 @@
-"""Mutants of membership and failure detection; see `mutants`."""
+"""Mutants of membership and failure detection. See `mutants`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from coterie.gossip.peer import _Exchange
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.probing.probe_order import ProbeOrder
 from coterie.gossip.probing.prober import Prober
-from coterie.gossip.replication import range_sync_client as comparisons
+from coterie.gossip.replication import range_sync_client
 from coterie.gossip.replication.expiry import Endings
 from coterie.gossip.replication.push_pull import Replication
 from coterie.gossip.timing import SECOND, Timing
@@ -38,43 +38,43 @@ from coterie.gossip.wire.envelope import PAIR, Cipher
 
 
 def no_refutation(patch: Any) -> None:
-    """A member ignores claims about itself, and does not refute."""
+    """Ignore claims about the local member instead of refuting them."""
     patch.setattr(Membership, "_apply_to_self", lambda self, claim, now: None)
 
 
-def refutes_as_before(patch: Any) -> None:
-    """A refutation does not raise the incarnation, so others ignore it."""
-    honest = Membership._declare
+def refutes_with_same_incarnation(patch: Any) -> None:
+    """Refute without raising the incarnation, which makes the refutation ineffective."""
+    original = Membership._declare
 
     def declare(self: Membership, me: Claim) -> None:
-        honest(self, me._replace(incarnation=self.me.incarnation))
+        original(self, me._replace(incarnation=self.me.incarnation))
 
     patch.setattr(Membership, "_declare", declare)
 
 
-def foreign_incarnation(patch: Any) -> None:
-    """An accuser raises the incarnation of its suspect."""
-    honest = Membership.accuse
+def accuser_raises_incarnation(patch: Any) -> None:
+    """Raise the incarnation of the suspect when accusing it."""
+    original = Membership.accuse
 
     def accuse(self: Membership, suspect: Claim, now: int, *, refused: bool) -> None:
         raised = suspect._replace(incarnation=suspect.incarnation + 1)
-        honest(self, raised if suspect.state is State.ALIVE else suspect, now, refused=refused)
+        original(self, raised if suspect.state is State.ALIVE else suspect, now, refused=refused)
 
     patch.setattr(Membership, "accuse", accuse)
 
 
-def nobody_is_called_again(patch: Any) -> None:
-    """Members do not reconnect to failed ones, so a partition does not heal."""
+def never_reconnects(patch: Any) -> None:
+    """Never reconnect to failed members, so that partitions do not heal."""
     patch.setattr(Reconnect, "_call_missing", lambda self, now: self.start(now))
 
 
-def suspects_for_ever(patch: Any) -> None:
-    """A suspicion never ends in a failure."""
+def suspicion_never_expires(patch: Any) -> None:
+    """Never turn a suspicion into a failure."""
     patch.setattr(Membership, "_suspicion_expired", lambda self, name, now: None)
 
 
-def the_same_is_probed(patch: Any) -> None:
-    """Every probe goes to the first member in the table."""
+def always_probes_first_member(patch: Any) -> None:
+    """Send every probe to the first member in the table."""
 
     def first(self: ProbeOrder) -> Claim | None:
         return next(iter(self._membership.others()), None)
@@ -82,70 +82,70 @@ def the_same_is_probed(patch: Any) -> None:
     patch.setattr(ProbeOrder, "next", first)
 
 
-def news_for_ever(patch: Any) -> None:
-    """Rumors are sent without limit."""
-    honest = Rumors.take
+def retransmits_rumors_forever(patch: Any) -> None:
+    """Retransmit rumors without limit."""
+    original = Rumors.take
 
-    def take(self: Rumors, room: int, limit: int) -> list[bytes]:
-        return honest(self, room, 10**9 + limit)
+    def take(self: Rumors, capacity: int, limit: int) -> list[bytes]:
+        return original(self, capacity, 10**9 + limit)
 
     patch.setattr(Rumors, "take", take)
 
 
 def no_new_epoch(patch: Any) -> None:
-    """Every boot has the same epoch, so a restarted member does not outrank old claims."""
+    """Use the same epoch for every boot, so that a restarted member cannot outrank old claims."""
     patch.setattr(Persistence, "next_epoch", lambda self, wall, entropy: 1)
 
 
-def one_boot_of_nonces(patch: Any) -> None:
-    """Every boot starts with the same nonce."""
-    honest = Channel.__init__
+def repeats_nonces_after_restart(patch: Any) -> None:
+    """Start every boot with the same nonce."""
+    original = Channel.__init__
 
     def init(self: Channel, secret: bytes, entropy: Any, *others: Any) -> None:
-        honest(self, secret, Random(secret).randbytes, *others)
+        original(self, secret, Random(secret).randbytes, *others)
 
     patch.setattr(Channel, "__init__", init)
 
 
-def opens_what_was_altered(patch: Any) -> None:
-    """A datagram that cannot be decrypted is replaced by the last one that could."""
-    honest = Cipher.open
+def accepts_modified_datagrams(patch: Any) -> None:
+    """Substitute the last valid plaintext for a datagram that fails to decrypt."""
+    original = Cipher.open
     last: list[bytes] = []
 
-    def opened(self: Cipher, sealed: bytes, form: bytes, *rest: bytes) -> bytes | None:
-        plain = honest(self, sealed, form, *rest)
+    def patched(self: Cipher, sealed: bytes, form: bytes, *rest: bytes) -> bytes | None:
+        plain = original(self, sealed, form, *rest)
         if form == PAIR and plain is not None:
             last[:] = [plain]
         return last[0] if form == PAIR and last else plain
 
-    patch.setattr(Cipher, "open", opened)
+    patch.setattr(Cipher, "open", patched)
 
 
 def never_pulls(patch: Any) -> None:
-    """Members never pull missing data."""
+    """Never pull missing data."""
     patch.setattr(Replication, "_fall_behind", lambda self, name, context, now: None)
 
 
 def does_not_save_data(patch: Any) -> None:
-    """The disk keeps membership, but no data."""
+    """Persist the membership state, but no data."""
     patch.setattr(Store, "take_records", lambda self, _: self.discard_records() or [])
 
 
 def one_replica_for_all_boots(patch: Any) -> None:
-    """A restarted member uses the replica name of its last boot again."""
-    honest = Persistence.load_into
+    """Reuse the previous replica name after a restart."""
+    original = Persistence.load_into
 
     def load_into(self: Persistence, store: Store) -> None:
-        honest(self, store)
+        original(self, store)
         last = [replica for replica, _, _ in store.context.spans()][:1]
         store.replica = last[0] if last else store.replica
 
     patch.setattr(Persistence, "load_into", load_into)
 
 
-def dead_are_news(patch: Any) -> None:
-    """A failed member is listed as alive again because of an old claim."""
-    honest = Membership.apply
+def stale_claim_revives_failed_member(patch: Any) -> None:
+    """List a failed member as alive again because of an old claim."""
+    original = Membership.apply
 
     def apply(self: Membership, claim: Claim, now: int, *, hearsay: bool = False) -> None:
         known = self.get(claim.name)
@@ -155,63 +155,63 @@ def dead_are_news(patch: Any) -> None:
             for each in [*self._table.values()]:
                 self._table.pop(each.name)
                 self._store(each)
-        honest(self, claim, now, hearsay=hearsay)
+        original(self, claim, now, hearsay=hearsay)
 
     patch.setattr(Membership, "apply", apply)
 
 
-# What users are told, and for how long they are shown who is gone.
+# Membership events, and how long failed and departed members stay listed.
 
 
-def joining_is_told_twice(patch: Any) -> None:
-    """`MemberJoined` is reported twice."""
-    honest = _Exchange.member_changed
+def reports_join_twice(patch: Any) -> None:
+    """Report `MemberJoined` twice."""
+    original = _Exchange.member_changed
 
-    def tell(self: _Exchange, event: MemberEvent) -> None:
+    def patched(self: _Exchange, event: MemberEvent) -> None:
         for _ in range(1 + isinstance(event, MemberJoined)):
-            honest(self, event)
+            original(self, event)
 
-    patch.setattr(_Exchange, "member_changed", tell)
+    patch.setattr(_Exchange, "member_changed", patched)
 
 
-def recovery_is_not_told(patch: Any) -> None:
-    """`MemberRecovered` is not reported."""
-    honest = _Exchange.member_changed
+def does_not_report_recovery(patch: Any) -> None:
+    """Do not report `MemberRecovered`."""
+    original = _Exchange.member_changed
 
-    def tell(self: _Exchange, event: MemberEvent) -> None:
+    def patched(self: _Exchange, event: MemberEvent) -> None:
         if not isinstance(event, MemberRecovered):
-            honest(self, event)
+            original(self, event)
 
-    patch.setattr(_Exchange, "member_changed", tell)
-
-
-def leaving_is_told_as_failure(patch: Any) -> None:
-    """`MemberFailed` is reported when a member left."""
-    honest = _Exchange.member_changed
-
-    def tell(self: _Exchange, event: MemberEvent) -> None:
-        honest(self, MemberFailed(event.member) if isinstance(event, MemberLeft) else event)
-
-    patch.setattr(_Exchange, "member_changed", tell)
+    patch.setattr(_Exchange, "member_changed", patched)
 
 
-def new_tags_are_not_told(patch: Any) -> None:
-    """`MemberUpdated` is not reported."""
-    honest = _Exchange.member_changed
+def reports_leave_as_failure(patch: Any) -> None:
+    """Report `MemberFailed` instead of `MemberLeft`."""
+    original = _Exchange.member_changed
 
-    def tell(self: _Exchange, event: MemberEvent) -> None:
+    def patched(self: _Exchange, event: MemberEvent) -> None:
+        original(self, MemberFailed(event.member) if isinstance(event, MemberLeft) else event)
+
+    patch.setattr(_Exchange, "member_changed", patched)
+
+
+def does_not_report_new_tags(patch: Any) -> None:
+    """Do not report `MemberUpdated`."""
+    original = _Exchange.member_changed
+
+    def patched(self: _Exchange, event: MemberEvent) -> None:
         if not isinstance(event, MemberUpdated):
-            honest(self, event)
+            original(self, event)
 
-    patch.setattr(_Exchange, "member_changed", tell)
+    patch.setattr(_Exchange, "member_changed", patched)
 
 
-def forgets_the_dead_at_once(patch: Any) -> None:
-    """Failed and departed members are dropped after five seconds, whatever is configured."""
-    honest = Membership._start_timers
+def reaps_members_too_early(patch: Any) -> None:
+    """Reap failed and departed members after five seconds, regardless of the configuration."""
+    original = Membership._start_timers
 
     def start_timers(self: Membership, claim: Claim, now: int) -> None:
-        honest(self, claim, now)
+        original(self, claim, now)
         if not claim.state.running:
             soon = now + 5 * SECOND
             self._timers.set(("member", claim.name), soon, lambda _: self._forget(claim))
@@ -219,23 +219,23 @@ def forgets_the_dead_at_once(patch: Any) -> None:
     patch.setattr(Membership, "_start_timers", start_timers)
 
 
-# What takes somebody who lies, or who is slow. Unit tests catch these, too: `NOTICED`.
+# Defects that need a dishonest or slow member to show. Unit tests also catch them: see `CAUGHT_BY`.
 
 
 def believes_any_accuser(patch: Any) -> None:
-    """An accusation counts without a valid signature."""
+    """Accept an accusation without a valid signature."""
     patch.setattr(membership, "is_proven", lambda claim, key: True)
 
 
 def believes_any_record(patch: Any) -> None:
-    """A record is believed without its subject's signature."""
+    """Accept a member record without the signature of its subject."""
     patch.setattr(claims, "is_genuine", lambda claim: True)
-    # Decoded anew, and not to be remembered when the rule holds again.
+    # Bypass the cache, so that records are decoded again and no forged record outlives the mutant.
     patch.setattr(claims, "_decoded", claims._decoded.__wrapped__)
 
 
 def counts_accusers_twice(patch: Any) -> None:
-    """Confirmations by the same accuser are counted each time."""
+    """Count repeated accusations from the same accuser as independent confirmations."""
 
     def add_accusation(self: Suspicion, claim: Claim) -> bool:
         self.accusers[f"{claim.accuser} {len(self.accusers)}"] = claim
@@ -244,30 +244,30 @@ def counts_accusers_twice(patch: Any) -> None:
     patch.setattr(Suspicion, "add_accusation", add_accusation)
 
 
-def one_refusal_is_a_verdict(patch: Any) -> None:
-    """One refused probe is enough to declare a member failed."""
-    honest = Suspicion.deadline
+def fails_member_after_one_icmp_error(patch: Any) -> None:
+    """Declare a member failed after a single ICMP port unreachable error."""
+    original = Suspicion.deadline
 
     def deadline(self: Suspicion, timing: Timing, members: int, suspects: int = 1) -> int:
         refused = any(claim.refused for claim in self.accusers.values())
-        return self.began if refused else honest(self, timing, members, suspects)
+        return self.began if refused else original(self, timing, members, suspects)
 
     patch.setattr(Suspicion, "deadline", deadline)
 
 
-def late_verdicts_count(patch: Any) -> None:
-    """A process that stood still blames its suspects for the answers it missed."""
+def accuses_after_local_pause(patch: Any) -> None:
+    """Blame peers for the acks missed during a local pause."""
     patch.setattr(Health, "late", lambda self, due, now, waited: False)
     patch.setattr(Health, "woken", lambda self, due, now: None)
 
 
 def nacks_are_ignored(patch: Any) -> None:
-    """Members ignore nacks of witnesses."""
+    """Ignore the nacks of witnesses."""
     patch.setattr(Prober, "on_nack", lambda self, nack, sender, now: None)
 
 
 def nacks_are_not_sent(patch: Any) -> None:
-    """A witness sends no nack."""
+    """Never send a nack when acting as a witness."""
 
     def send_nack(self: Prober, sequence: int, *, refused: bool) -> None:
         self._relayed.pop(sequence)
@@ -275,106 +275,113 @@ def nacks_are_not_sent(patch: Any) -> None:
     patch.setattr(Prober, "_send_nack", send_nack)
 
 
-def the_quorum_view_stays(patch: Any) -> None:
-    """The quorum view never changes again."""
-    honest = Steady.look
+def freezes_quorum_view(patch: Any) -> None:
+    """Never update the quorum view once it is known."""
+    original = Steady.look
 
-    def look(self: Steady, state: Any, now: int) -> bool:
-        return self.state == "unknown" and honest(self, state, now)
+    def patched(self: Steady, state: Any, now: int) -> bool:
+        return self.state == "unknown" and original(self, state, now)
 
-    patch.setattr(Steady, "look", look)
+    patch.setattr(Steady, "look", patched)
 
 
-def a_suspect_is_not_told(patch: Any) -> None:
-    """A probe does not tell a suspect about its accusation."""
-    honest = Prober.send_probe
+def probe_omits_accusation(patch: Any) -> None:
+    """Leave the accusation out of a probe that is sent to a suspect."""
+    original = Prober.send_probe
 
     def send_probe(self: Prober, sequence: int, target: Claim, *frames: bytes) -> None:
-        honest(self, sequence, target._replace(state=State.ALIVE), *frames)
+        original(self, sequence, target._replace(state=State.ALIVE), *frames)
 
     patch.setattr(Prober, "send_probe", send_probe)
 
 
-def any_boot_answers(patch: Any) -> None:
-    """An ack from another boot of the target counts."""
-    honest = Prober.on_ack
+def accepts_ack_from_any_epoch(patch: Any) -> None:
+    """Accept an ack from a different epoch of the probed member."""
+    original = Prober.on_ack
 
     def on_ack(self: Prober, sequence: int, sender: str, _: int, now: int) -> Any:
         known = self._membership.get(sender)
         pending = self._find_pending(sequence)
         if pending is not None and pending.target.name == sender:
             known = pending.target
-        return honest(self, sequence, sender, known.epoch if known else 0, now)
+        return original(self, sequence, sender, known.epoch if known else 0, now)
 
     patch.setattr(Prober, "on_ack", on_ack)
 
 
-def believes_one_verdict(patch: Any) -> None:
-    """A single verdict is enough to declare a member failed."""
+def trusts_single_failure_declaration(patch: Any) -> None:
+    """Mark a member as failed after a failure declaration from a single member."""
     patch.setattr(Suspicion, "corroborates", lambda self, accuser, timing, members: True)
 
 
-def never_drops_what_has_ended(patch: Any) -> None:
-    """Entries that have ended stay in memory and on the disk."""
+def never_drops_expired_entries(patch: Any) -> None:
+    """Keep expired entries in memory and on disk."""
     patch.setattr(Endings, "_end", lambda self, now: None)
 
 
-def brings_back_what_has_ended(patch: Any) -> None:
-    """Members take an entry that has ended at one of them for a difference to be repaired."""
+def hashes_expiring_entries(patch: Any) -> None:
+    """Treat an entry that has expired at only one member as a difference to repair."""
     patch.setattr("coterie.crdt.leaf_hashes.lasting", lambda entry: entry)
 
 
-def keeps_from_others_what_has_ended(patch: Any) -> None:
-    """A member whose clock is ahead passes on an event without its write."""
-    honest = Store.drop_ended
-    patch.setattr(Store, "drop_ended", lambda self, key, at_once: honest(self, key, at_once=True))
+def withholds_locally_expired_writes(patch: Any) -> None:
+    """Forward an update without its write if the write has expired by the local clock."""
+    original = Store.drop_ended
+    patch.setattr(Store, "drop_ended", lambda self, key, at_once: original(self, key, at_once=True))
 
 
-def a_range_is_the_same_for_ever(patch: Any) -> None:
-    """In a comparison of all keys, a range counts as the same though it has changed since."""
+def range_match_never_goes_stale(patch: Any) -> None:
+    """Treat a range as matching during a range sync, even though it has changed since."""
 
-    def agreed(seen: Any, version: int, ranges: Any) -> comparisons.Agreed:
-        return honest(seen, ANY, ranges)
+    def patched(seen: Any, version: int, ranges: Any) -> range_sync_client.Agreed:
+        return original(seen, ANY, ranges)
 
-    honest = comparisons.Agreed
-    patch.setattr(comparisons, "Agreed", agreed)
-
-
-def what_is_not_sent_is_the_same(patch: Any) -> None:
-    """In a comparison of all keys, a leaf that the other member lacks counts as the same."""
-    patch.setattr(comparisons, "unpack_bits", lambda data, count: [True] * count)
+    original = range_sync_client.Agreed
+    patch.setattr(range_sync_client, "Agreed", patched)
 
 
-_A = "tests/gossip/members/test_accusations.py::"
-_S = "tests/gossip/members/test_suspicion.py::"
-_C = "tests/gossip/replication/test_range_sync.py::"
-_W = "tests/gossip/probing/test_witnesses.py::"
-_E = "tests/gossip/replication/test_expiry.py::"
+def treats_missing_leaves_as_matching(patch: Any) -> None:
+    """Treat a leaf as matching during a range sync, even if the other member is missing it."""
+    patch.setattr(range_sync_client, "unpack_bits", lambda data, count: [True] * count)
 
-NOTICED = {
-    believes_any_accuser: _A
+
+_ACCUSATION_TESTS = "tests/gossip/members/test_accusations.py::"
+_SUSPICION_TESTS = "tests/gossip/members/test_suspicion.py::"
+_RANGE_SYNC_TESTS = "tests/gossip/replication/test_range_sync.py::"
+_WITNESS_TESTS = "tests/gossip/probing/test_witnesses.py::"
+_EXPIRY_TESTS = "tests/gossip/replication/test_expiry.py::"
+
+CAUGHT_BY = {
+    believes_any_accuser: _ACCUSATION_TESTS
     + "test_an_accusation_that_is_not_its_accusers_is_counted_and_not_believed",
     believes_any_record: "tests/gossip/wire/test_messages.py::"
     "test_a_record_that_its_subject_did_not_sign_is_passed_over",
-    counts_accusers_twice: _S + "test_the_same_accuser_counts_once",
-    one_refusal_is_a_verdict: _S + "test_several_refusals_end_the_wait_and_one_never_does",
-    late_verdicts_count: _W + "test_a_late_verdict_is_void",
-    nacks_are_ignored: _W + "test_when_all_witnesses_were_silent_the_verdict_falls_early",
-    nacks_are_not_sent: _W
+    counts_accusers_twice: _SUSPICION_TESTS + "test_the_same_accuser_counts_once",
+    fails_member_after_one_icmp_error: _SUSPICION_TESTS
+    + "test_several_refusals_end_the_wait_and_one_never_does",
+    accuses_after_local_pause: _WITNESS_TESTS + "test_a_late_verdict_is_void",
+    nacks_are_ignored: _WITNESS_TESTS
+    + "test_when_all_witnesses_were_silent_the_verdict_falls_early",
+    nacks_are_not_sent: _WITNESS_TESTS
     + "test_a_relay_says_after_80_percent_of_its_time_that_there_was_no_answer",
-    a_suspect_is_not_told: "tests/gossip/test_peer.py::"
+    probe_omits_accusation: "tests/gossip/test_peer.py::"
     "test_the_probe_of_a_suspect_says_what_it_is_accused_of",
-    any_boot_answers: _W + "test_the_answer_of_another_boot_does_not_count",
-    believes_one_verdict: _A + "test_nobody_is_believed_alone_who_says_that_a_member_has_failed",
-    never_drops_what_has_ended: _E + "test_every_member_drops_an_entry_without_a_datagram_more",
-    brings_back_what_has_ended: "tests/crdt/test_expiry.py::"
+    accepts_ack_from_any_epoch: _WITNESS_TESTS + "test_the_answer_of_another_boot_does_not_count",
+    trusts_single_failure_declaration: _ACCUSATION_TESTS
+    + "test_nobody_is_believed_alone_who_says_that_a_member_has_failed",
+    never_drops_expired_entries: _EXPIRY_TESTS
+    + "test_every_member_drops_an_entry_without_a_datagram_more",
+    hashes_expiring_entries: "tests/crdt/test_expiry.py::"
     "test_hashes_count_only_what_lasts_so_that_clocks_make_no_difference",
-    keeps_from_others_what_has_ended: "tests/crdt/test_expiry.py::"
+    withholds_locally_expired_writes: "tests/crdt/test_expiry.py::"
     "test_a_member_whose_clock_is_ahead_passes_on_what_has_ended_there",
-    a_range_is_the_same_for_ever: _C
+    range_match_never_goes_stale: _RANGE_SYNC_TESTS
     + "test_an_old_message_during_a_comparison_brings_nothing_back",
-    what_is_not_sent_is_the_same: _C + "test_few_entries_need_no_hashes_of_ranges",
+    treats_missing_leaves_as_matching: _RANGE_SYNC_TESTS
+    + "test_few_entries_need_no_hashes_of_ranges",
 }
-"""Mutants with the unit test that catches each, because random plans seldom do. Two of them,
-`a_suspect_is_not_told` and `any_boot_answers`, only make healing slower and break no invariant.
+"""Mutants rarely exposed by random plans, each with a unit test that catches it.
+
+`probe_omits_accusation` and `accepts_ack_from_any_epoch` only slow down recovery, and violate no
+invariant.
 """

@@ -1,4 +1,7 @@
-"""Mutants of limits; see `mutants`. Unit tests catch some that random plans seldom do."""
+"""Mutants of rate limiting. See `mutants`.
+
+Unit tests catch the mutants in `CAUGHT_BY`, which random plans rarely expose.
+"""
 
 from __future__ import annotations
 
@@ -12,110 +15,113 @@ from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.messages import QuotasOf, ShareOf, ShareWanted
 
 
-def counts_for_itself(patch: Any) -> None:
-    """The counts of other members are not added."""
+def ignores_remote_counts(patch: Any) -> None:
+    """Ignore the counts of other members."""
     patch.setattr(Counts, "_add_up", lambda *_: None)
 
 
-def tells_seldom(patch: Any) -> None:
-    """Counts are published every second."""
+def publishes_counts_too_rarely(patch: Any) -> None:
+    """Publish counts only once per second."""
     patch.setattr("coterie.gossip.coordination.rate_counters.EVERY", SECOND)
 
 
-def forgets_its_promises(patch: Any) -> None:
-    """A member that has just started promises what an earlier process may have promised."""
-    begin = Quotas._begin
+def regrants_quota_after_restart(patch: Any) -> None:
+    """Grant quotas right after startup that the previous process may already have granted."""
+    original = Quotas._begin
 
-    def begins(self: Quotas) -> None:
-        begin(self)
+    def patched(self: Quotas) -> None:
+        original(self)
         self._since = 0
 
-    patch.setattr(Quotas, "_begin", begins)
+    patch.setattr(Quotas, "_begin", patched)
 
 
-def promises_twice(patch: Any) -> None:
-    """A quota is promised to each member that asks."""
-    promise = Quotas._promise
+def grants_quota_twice(patch: Any) -> None:
+    """Grant the same quota to every requester."""
+    original = Quotas._promise
 
-    def promises(self: Quotas, window: Any, *which: Any) -> list[int]:
+    def patched(self: Quotas, window: Any, *args: Any) -> list[int]:
         self._promised.pop(window, None)
-        return promise(self, window, *which)
+        return original(self, window, *args)
 
-    patch.setattr(Quotas, "_promise", promises)
+    patch.setattr(Quotas, "_promise", patched)
 
 
-def half_is_enough(patch: Any) -> None:
-    """Half of the expected members can promise a quota."""
-    count = Quotas._count
+def grants_quota_without_majority(patch: Any) -> None:
+    """Let exactly half of the expected members grant a quota."""
+    original = Quotas._count
 
-    def counts(self: Quotas, *which: Any) -> None:
+    def patched(self: Quotas, *args: Any) -> None:
         names = self.names
         self.names = names[1:] if len(names) % 2 == 0 else names
-        count(self, *which)
+        original(self, *args)
         self.names = names
 
-    patch.setattr(Quotas, "_count", counts)
+    patch.setattr(Quotas, "_count", patched)
 
 
-def inherits(patch: Any) -> None:
-    """A process takes promises to the one before for its own."""
-    on_quotas = Quotas.on_quotas
+def inherits_grants_of_previous_process(patch: Any) -> None:
+    """Accept grants that were addressed to the previous process."""
+    original = Quotas.on_quotas
 
-    def takes(self: Quotas, message: QuotasOf, sender: Claim, now: int) -> None:
-        on_quotas(self, message._replace(replica=self.replica), sender, now)
+    def patched(self: Quotas, message: QuotasOf, sender: Claim, now: int) -> None:
+        original(self, message._replace(replica=self.replica), sender, now)
 
-    patch.setattr(Quotas, "on_quotas", takes)
-
-
-def keeps_what_it_gives(patch: Any) -> None:
-    """The giver does not subtract what it gives."""
-    give = Shares._give
-
-    def gives(self: Shares, message: ShareWanted) -> int:
-        given = give(self, message)
-        if given:
-            self._shares[message.key, message.window].used -= given
-        return given
-
-    patch.setattr(Shares, "_give", gives)
+    patch.setattr(Quotas, "on_quotas", patched)
 
 
-def takes_answers_twice(patch: Any) -> None:
-    """An answer counts as often as it arrives."""
-    on_share = Shares.on_share
+def keeps_lent_quota(patch: Any) -> None:
+    """Do not subtract lent quota from the lender's share."""
+    original = Shares._give
 
-    def takes(self: Shares, message: ShareOf, sender: Claim, now: int) -> None:
+    def patched(self: Shares, message: ShareWanted) -> int:
+        lent = original(self, message)
+        if lent:
+            self._shares[message.key, message.window].used -= lent
+        return lent
+
+    patch.setattr(Shares, "_give", patched)
+
+
+def counts_duplicate_loans(patch: Any) -> None:
+    """Count a response to a borrow request every time it arrives."""
+    original = Shares.on_share
+
+    def patched(self: Shares, message: ShareOf, sender: Claim, now: int) -> None:
         if message.number in self._questions:
             self._questions[message.number].asked[sender.name] = None
-        on_share(self, message, sender, now)
+        original(self, message, sender, now)
 
-    patch.setattr(Shares, "on_share", takes)
+    patch.setattr(Shares, "on_share", patched)
 
 
-def uses_windows_again(patch: Any) -> None:
-    """What was used in a window is forgotten, and the window can come again."""
-    share, promise = Shares._share, Quotas._promise
+def reopens_past_windows(patch: Any) -> None:
+    """Allow a window to be used again after its usage has been discarded."""
+    original_share, original_promise = Shares._share, Quotas._promise
 
-    def shares(self: Shares, *which: Any) -> Any:
+    def patched_share(self: Shares, *args: Any) -> Any:
         self._over = 0
-        return share(self, *which)
+        return original_share(self, *args)
 
-    def promises(self: Quotas, *which: Any) -> list[int]:
+    def patched_promise(self: Quotas, *args: Any) -> list[int]:
         self._over = 0
-        return promise(self, *which)
+        return original_promise(self, *args)
 
-    patch.setattr(Shares, "_share", shares)
-    patch.setattr(Quotas, "_promise", promises)
+    patch.setattr(Shares, "_share", patched_share)
+    patch.setattr(Quotas, "_promise", patched_promise)
 
 
-_C = "tests/gossip/coordination/test_rate_counters.py::"
-_E = "tests/gossip/coordination/test_quota_borrowing.py::"
+_RATE_COUNTER_TESTS = "tests/gossip/coordination/test_rate_counters.py::"
+_BORROWING_TESTS = "tests/gossip/coordination/test_quota_borrowing.py::"
 
-NOTICED = {
-    tells_seldom: _C + "test_members_let_through_at_most_what_was_under_way_beside_the_rate[1]",
-    forgets_its_promises: _E
+CAUGHT_BY = {
+    publishes_counts_too_rarely: _RATE_COUNTER_TESTS
+    + "test_members_let_through_at_most_what_was_under_way_beside_the_rate[1]",
+    regrants_quota_after_restart: _BORROWING_TESTS
     + "test_a_restarted_member_does_not_promise_again_what_it_may_have_promised",
-    half_is_enough: _E + "test_no_window_ever_has_more_than_the_rate[1]",
-    inherits: _E + "test_a_promise_to_the_process_before_is_not_ours",
-    uses_windows_again: _E + "test_a_window_is_never_used_again",
+    grants_quota_without_majority: _BORROWING_TESTS
+    + "test_no_window_ever_has_more_than_the_rate[1]",
+    inherits_grants_of_previous_process: _BORROWING_TESTS
+    + "test_a_promise_to_the_process_before_is_not_ours",
+    reopens_past_windows: _BORROWING_TESTS + "test_a_window_is_never_used_again",
 }

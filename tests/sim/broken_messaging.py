@@ -1,4 +1,4 @@
-"""Mutants of broadcasts, queries, leaving and tags; see `mutants`."""
+"""Mutants of broadcasts, queries, leaving and tags. See `mutants`."""
 
 from __future__ import annotations
 
@@ -18,104 +18,104 @@ from coterie.gossip.probing.prober import Pending, Prober
 from coterie.gossip.wire.query_filter import Where
 
 
-def events_come_twice(patch: Any) -> None:
-    """Every third event of an origin is delivered twice."""
-    honest = EventStream.ready
+def delivers_events_twice(patch: Any) -> None:
+    """Deliver every third event of an origin twice."""
+    original = EventStream.ready
 
     def ready(self: EventStream) -> Any:
-        for event in honest(self):
+        for event in original(self):
             yield from [event] * (1 + (event.sequence % 3 == 0))
 
     patch.setattr(EventStream, "ready", ready)
 
 
-def events_in_no_order(patch: Any) -> None:
-    """An event that arrives early is delivered before the events that precede it."""
-    honest = EventStream.ready
+def delivers_events_out_of_order(patch: Any) -> None:
+    """Deliver an event that arrives early without waiting for its predecessors."""
+    original = EventStream.ready
 
     def ready(self: EventStream) -> Any:
         if self.waiting and self.next is not None:
             self.next = min(self.waiting)
-        return honest(self)
+        return original(self)
 
     patch.setattr(EventStream, "ready", ready)
 
 
-def losses_are_not_told(patch: Any) -> None:
-    """Lost events are not reported as lost."""
+def does_not_report_lost_events(patch: Any) -> None:
+    """Skip lost events without reporting them."""
     patch.setattr(Broadcasts, "_skip", lambda self, origin, stream, to: stream.skip(to))
 
 
-def nothing_is_repaired(patch: Any) -> None:
-    """Members do not request missing events."""
-    patch.setattr(Repair, "lack", lambda self, origin, stream, teller, now: None)
+def never_repairs_gaps(patch: Any) -> None:
+    """Never request missing events."""
+    patch.setattr(Repair, "lack", lambda self, origin, stream, source, now: None)
     patch.setattr(Repair, "check", lambda self: None)
 
 
-def events_are_not_passed_on(patch: Any) -> None:
-    """Events reach only the members that gossip happens to choose."""
-    nothing_is_repaired(patch)
+def does_not_forward_events(patch: Any) -> None:
+    """Neither forward nor repair events, so that they reach only some members."""
+    never_repairs_gaps(patch)
     patch.setattr(Broadcasts, "_pass_on", lambda self, frame, spare, now: None)
 
 
-def other_words(patch: Any) -> None:
-    """Broadcasts are delivered with another payload."""
-    honest = UserEvent.__init__
+def alters_payloads(patch: Any) -> None:
+    """Deliver broadcasts with a modified payload."""
+    original = UserEvent.__init__
 
     def init(self: UserEvent, origin: str, topic: str, payload: Any, *rest: Any) -> None:
-        honest(self, origin, topic, f"{payload}!", *rest)
+        original(self, origin, topic, f"{payload}!", *rest)
 
     patch.setattr(UserEvent, "__init__", init)
 
 
-def everybody_is_asked(patch: Any) -> None:
-    """A query is delivered at every member, whatever its filter says."""
+def ignores_query_filters(patch: Any) -> None:
+    """Deliver a query at every member, regardless of its filter."""
     patch.setattr(Where, "selects", lambda self, name, tags: True)
 
 
-def answers_count_twice(patch: Any) -> None:
-    """A duplicated answer is delivered again."""
-    honest = Queries._take
+def delivers_duplicate_responses(patch: Any) -> None:
+    """Deliver a duplicated response again."""
+    original = Queries._take
 
     def take(self: Queries, answer: Any) -> None:
         open_ = self._open.get(answer.sequence)
         if open_ is not None:
             open_.answered.pop(answer.responder, None)
-        honest(self, answer)
+        original(self, answer)
 
     patch.setattr(Queries, "_take", take)
 
 
-def answers_after_the_end(patch: Any) -> None:
-    """An answer that arrives after the end of the query is delivered."""
-    honest = Queries._take
+def delivers_late_responses(patch: Any) -> None:
+    """Deliver a response that arrives after the query has completed."""
+    original = Queries._take
 
     def take(self: Queries, answer: Any) -> None:
         if answer.sequence not in self._open and answer.payload is not None:
             value = self._decode(answer.payload)
             self._emit(QueryAnswered(answer.sequence, answer.responder, (value or (None,))[0]))
-        honest(self, answer)
+        original(self, answer)
 
     patch.setattr(Queries, "_take", take)
 
 
-def one_answer_is_enough(patch: Any) -> None:
-    """A query ends with its first answer."""
+def completes_query_on_first_response(patch: Any) -> None:
+    """Complete a query as soon as the first response arrives."""
     patch.setattr(Queries, "_look", lambda self, number, open_: self._close(number))
 
 
-def leaves_without_a_word(patch: Any) -> None:
-    """A member leaves without announcing it."""
+def leaves_without_announcement(patch: Any) -> None:
+    """Leave the cluster without announcing it."""
     patch.setattr(Leave, "begin", lambda self, now, handover: self._done())
 
 
-def goodbyes_are_not_answered(patch: Any) -> None:
-    """A leaving member ignores the acknowledgements of its leave."""
+def ignores_leave_acks(patch: Any) -> None:
+    """Ignore the acknowledgements of a leave announcement."""
     patch.setattr(Leave, "on_ack", lambda self, sequence, now: None)
 
 
-def forced_leave_gives_way(patch: Any) -> None:
-    """A claim that a member failed replaces the one that it was forced to leave."""
+def failure_outranks_forced_leave(patch: Any) -> None:
+    """Let a failure claim replace the claim that a member was forced to leave."""
 
     def order(self: Claim) -> tuple[int, int, State]:
         forced = self.state is State.LEFT and self.accuser
@@ -124,13 +124,13 @@ def forced_leave_gives_way(patch: Any) -> None:
     patch.setattr(Claim, "order", property(order))
 
 
-def anybody_can_be_made_to_leave(patch: Any) -> None:
-    """A forced leave also removes a member that is alive."""
+def force_leave_removes_live_members(patch: Any) -> None:
+    """Let a forced leave remove a member that is alive."""
     patch.setattr(membership, "_GIVEN_UP", (State.ALIVE, State.SUSPECT, State.FAILED))
 
 
 def tags_without_a_new_incarnation(patch: Any) -> None:
-    """New tags do not raise the incarnation."""
+    """Change the tags without raising the incarnation."""
 
     def retag(self: Membership, tags: Any) -> None:
         self._declare(self.me._replace(tags=tags))
@@ -139,7 +139,7 @@ def tags_without_a_new_incarnation(patch: Any) -> None:
 
 
 def epochs_are_not_compared(patch: Any) -> None:
-    """A new boot does not outrank claims about the one before it."""
+    """Ignore epochs, so that a restarted member does not outrank claims about its previous boot."""
 
     def order(self: Claim) -> tuple[int, int, State]:
         return 0, self.incarnation, self.state
@@ -147,19 +147,19 @@ def epochs_are_not_compared(patch: Any) -> None:
     patch.setattr(Claim, "order", property(order))
 
 
-def blames_a_boot_for_the_last_one(patch: Any) -> None:
-    """A restarted member is accused because its last boot did not answer."""
-    honest = Prober._judge_probe
+def blames_new_epoch_for_missed_probe(patch: Any) -> None:
+    """Accuse a restarted member because its previous process did not acknowledge a probe."""
+    original = Prober._judge_probe
 
     def judge(self: Prober, pending: Pending, now: int) -> None:
         known = self._membership.get(pending.target.name)
         if known:
             pending.target = known
-        honest(self, pending, now)
+        original(self, pending, now)
 
     patch.setattr(Prober, "_judge_probe", judge)
 
 
-def forgets_the_last_word(patch: Any) -> None:
-    """Any old claim about a forgotten member is accepted."""
+def ignores_member_tombstones(patch: Any) -> None:
+    """Accept any old claim about a reaped member."""
     patch.setattr(Tombstones, "of", lambda self, claim: None)

@@ -1,4 +1,4 @@
-"""Mutants of services; see `mutants`."""
+"""Mutants of the service catalog. See `mutants`."""
 
 from types import SimpleNamespace
 
@@ -7,19 +7,19 @@ from coterie.gossip.coordination.services import Services
 from coterie.gossip.member import State
 
 
-def services_stay_without_their_member(patch):
-    """A member that has left counts as one that failed."""
+def keeps_services_of_departed_members(patch):
+    """Treat a departed member as failed, which keeps its services listed."""
     others = {state.name: state for state in State if state is not State.LEFT}
     patch.setattr(services, "State", SimpleNamespace(**others, LEFT=None))
 
 
-def withdrawn_services_come_back(patch):
-    """An own record that is gone is restored, also when its user has withdrawn it."""
-    honest = Services.delete
+def restores_deregistered_services(patch):
+    """Restore a missing local record even if the application has deregistered it."""
+    original = Services.delete
 
     def delete(self, instance):
-        mine = dict(self._mine)
-        honest(self, instance)
-        self._mine = mine
+        records = dict(self._mine)
+        original(self, instance)
+        self._mine = records
 
     patch.setattr(Services, "delete", delete)

@@ -1,70 +1,71 @@
-"""Mutants of sharded maps; see `mutants`. A random plan seldom has the moment for some of them:
-`test_sharding.py` has an occasion for each.
+"""Mutants of sharded maps. See `mutants`.
+
+Random plans rarely expose some of these mutants, so `invariants/test_sharding.py` has a scenario
+for each of them.
 """
 
 from functools import partial
 
-from coterie.gossip.sharding import coordinator as requests
-from coterie.gossip.sharding import rebalancing as shards
+from coterie.gossip.sharding import coordinator, rebalancing
 from coterie.gossip.sharding.coordinator import Requests
 from coterie.gossip.sharding.placement import Placement
 from coterie.gossip.sharding.rebalancing import Copy, Shards
 
 
-def drops_at_once(patch):
-    """A member that does not hold a shard drops its copy without asking."""
-    to_ask = Shards._to_ask
+def drops_replica_without_handoff(patch):
+    """Drop a replica that is no longer assigned to the member, without confirming the handoff."""
+    original = Shards._to_ask
 
-    def careless(self, *situation):
-        asked = to_ask(self, *situation)
-        for number in [number for number, copy in self.copies.items() if copy.gives_up]:
+    def patched(self, *args):
+        asked = original(self, *args)
+        for number in [number for number, replica in self.copies.items() if replica.gives_up]:
             self._drop(number)
             asked.pop(number, None)
         return asked
 
-    patch.setattr(Shards, "_to_ask", careless)
+    patch.setattr(Shards, "_to_ask", patched)
 
 
-def one_copy_is_enough(patch):
-    """A write is acknowledged before others have it."""
-    spread = Requests._spread
+def acks_write_before_replication(patch):
+    """Acknowledge a write as soon as the first replica is stored."""
+    original = Requests._spread
 
-    def careless(self, job, now):
+    def patched(self, job, now):
         job.need = 1
-        spread(self, job, now)
+        original(self, job, now)
 
-    patch.setattr(Requests, "_spread", careless)
-
-
-def is_whole_at_once(patch):
-    """A new holder answers before it has the data."""
-    patch.setattr(shards, "Copy", partial(Copy, whole=True))
+    patch.setattr(Requests, "_spread", patched)
 
 
-def old_copies_lag_behind(patch):
-    """A copy that is being replaced misses new writes, and is still read."""
+def new_replica_is_complete_immediately(patch):
+    """Serve reads from a new replica before it has received the data."""
+    patch.setattr(rebalancing, "Copy", partial(Copy, whole=True))
+
+
+def outgoing_replica_misses_writes(patch):
+    """Stop updating a replica during its handoff, but keep serving reads from it."""
     patch.setattr(Placement, "whole_at", lambda self, shard: self.holders(shard))
-    take = Shards._take
+    original = Shards._take
 
-    def lags(self, number, data):
+    def patched(self, number, data):
         if number not in self.copies or not self.copies[number].gives_up:
-            take(self, number, data)
+            original(self, number, data)
 
-    patch.setattr(Shards, "_take", lags)
+    patch.setattr(Shards, "_take", patched)
 
 
-def is_new_in_a_partition(patch):
-    """The side without a copy says that nothing exists."""
+def partition_reports_entries_as_absent(patch):
+    """Report entries as absent on the side of a partition that has no replica."""
     patch.setattr(Placement, "missing", lambda _: {})
 
 
-def carries_out_what_is_late(patch):
-    """A request that was under way for long overwrites what came after it."""
-    patch.setattr(requests, "LATE", 2**62)
-    patch.setattr(shards, "KEEP", 0)
+def applies_delayed_writes(patch):
+    """Let a long-delayed request overwrite later writes."""
+    patch.setattr(coordinator, "LATE", 2**62)
+    patch.setattr(rebalancing, "KEEP", 0)
 
 
-def has_no_use_for_its_own_writes(patch):
-    """A reader takes the first whole copy, also if that lacks what it has written."""
+def read_ignores_own_writes(patch):
+    """Read from the first complete replica, even if it is missing the reader's own writes."""
     patch.setattr(Requests, "here", lambda *_: None)
-    patch.setattr(requests, "ABSENT_OR_FOUND", requests.OWN)
+    patch.setattr(coordinator, "ABSENT_OR_FOUND", coordinator.OWN)

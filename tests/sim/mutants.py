@@ -1,9 +1,10 @@
-"""Mutants: planted bugs in the real code, each of which a sweep of the simulator must find.
+"""Mutation tests for the simulator: bugs injected into the real code, which a sweep must detect.
 
-A simulator that finds nothing may be blind. Every mutant breaks one rule of `gossip` or `crdt`;
-`caught` plays the plans of `coterie sim sweep`, seed by seed, until an invariant is broken. A
-mutant that survives `SEEDS` plans is a bug of the simulator. The defects of the canaries are
-mutants too, and must be found without the steps that a canary adds.
+A simulator that finds no bugs may simply be unable to detect them. Each mutant breaks one rule of
+`gossip` or `crdt`, and `Mutant.caught` runs the plans of `coterie sim sweep`, seed by seed, until
+an invariant is violated. A mutant that survives `MAX_SEEDS` plans indicates a gap in the simulator.
+Most canary defects are also used as mutants, and must be detected without the steps that the canary
+adds.
 """
 
 from __future__ import annotations
@@ -23,38 +24,40 @@ from tests.sim import broken_coordination as coordination
 from tests.sim import broken_data as data
 from tests.sim import broken_gossip as gossip
 from tests.sim import broken_limits as limits
-from tests.sim import broken_messaging as speech
+from tests.sim import broken_messaging as messaging
 from tests.sim import broken_services as services
 from tests.sim import broken_sharding as sharding
 
-SEEDS = 500
-"""Limit on the seeds until a mutant is caught."""
+MAX_SEEDS = 500
+"""Maximum number of seeds within which a mutant must be caught."""
 
-OUTDATED = AttributeError, NameError, TypeError
-"""The errors of a mutant that no longer fits the code. Such a mutant does not count as caught."""
+OUTDATED_MUTANT_ERRORS = AttributeError, NameError, TypeError
+"""Errors that mean that a mutant no longer matches the code. They do not count as a catch."""
 
 
 @dataclass(frozen=True)
 class Mutant:
-    """One planted bug."""
+    """One injected bug."""
 
-    breaks: Callable[[Any], None]
+    inject: Callable[[Any], None]
 
     def __repr__(self) -> str:
-        return self.breaks.__name__
+        return self.inject.__name__
 
-    def caught(self, seeds: int = SEEDS, first: int = 0) -> Caught | None:
-        """The first violation that it causes in so many plans; None when it survives."""
-        began = perf_counter()
+    def caught(self, seeds: int = MAX_SEEDS, first: int = 0) -> Caught | None:
+        """Return the first violation in `seeds` plans from seed `first`, or None if there is
+        none.
+        """
+        started = perf_counter()
         with pytest.MonkeyPatch.context() as patch:
-            self.breaks(patch)
+            self.inject(patch)
             for seed in range(first, first + seeds):
                 violations = play(draw(seed)).violations
                 if violations:
                     found = violations[0]
-                    if isinstance(found.__cause__, OUTDATED):
+                    if isinstance(found.__cause__, OUTDATED_MUTANT_ERRORS):
                         raise found.__cause__
-                    return Caught(found.invariant, seed, found.time, perf_counter() - began)
+                    return Caught(found.invariant, seed, found.time, perf_counter() - started)
         return None
 
 
@@ -67,74 +70,74 @@ class Caught:
     time: float
     """Virtual seconds from the start of that run."""
     wall_seconds: float
-    """Real seconds of the sweep until then."""
+    """Wall-clock seconds that the sweep took to find the violation."""
 
 
 MUTANTS = tuple(
-    Mutant(breaks)
-    for breaks in (
+    Mutant(inject)
+    for inject in (
         gossip.no_refutation,
-        gossip.refutes_as_before,
-        gossip.foreign_incarnation,
-        gossip.nobody_is_called_again,
-        gossip.suspects_for_ever,
-        gossip.the_same_is_probed,
-        gossip.news_for_ever,
+        gossip.refutes_with_same_incarnation,
+        gossip.accuser_raises_incarnation,
+        gossip.never_reconnects,
+        gossip.suspicion_never_expires,
+        gossip.always_probes_first_member,
+        gossip.retransmits_rumors_forever,
         gossip.no_new_epoch,
-        gossip.one_boot_of_nonces,
-        gossip.opens_what_was_altered,
+        gossip.repeats_nonces_after_restart,
+        gossip.accepts_modified_datagrams,
         gossip.never_pulls,
         gossip.does_not_save_data,
         gossip.one_replica_for_all_boots,
-        gossip.dead_are_news,
+        gossip.stale_claim_revives_failed_member,
         gossip.believes_any_accuser,
         gossip.believes_any_record,
         gossip.counts_accusers_twice,
-        gossip.one_refusal_is_a_verdict,
-        gossip.believes_one_verdict,
-        gossip.late_verdicts_count,
+        gossip.fails_member_after_one_icmp_error,
+        gossip.trusts_single_failure_declaration,
+        gossip.accuses_after_local_pause,
         gossip.nacks_are_ignored,
         gossip.nacks_are_not_sent,
-        gossip.joining_is_told_twice,
-        gossip.recovery_is_not_told,
-        gossip.leaving_is_told_as_failure,
-        gossip.new_tags_are_not_told,
-        gossip.forgets_the_dead_at_once,
-        gossip.the_quorum_view_stays,
-        speech.events_come_twice,
-        speech.events_in_no_order,
-        speech.losses_are_not_told,
-        speech.nothing_is_repaired,
-        speech.other_words,
-        speech.everybody_is_asked,
-        speech.answers_count_twice,
-        speech.answers_after_the_end,
-        speech.one_answer_is_enough,
-        speech.leaves_without_a_word,
-        speech.goodbyes_are_not_answered,
-        speech.forced_leave_gives_way,
-        speech.anybody_can_be_made_to_leave,
-        speech.tags_without_a_new_incarnation,
-        speech.epochs_are_not_compared,
-        speech.blames_a_boot_for_the_last_one,
-        speech.forgets_the_last_word,
-        data.removals_are_not_told,
-        data.removals_are_not_heard,
-        data.dead_writes_return,
-        data.knows_nothing_ahead,
-        data.sees_all_that_it_hears_of,
+        gossip.reports_join_twice,
+        gossip.does_not_report_recovery,
+        gossip.reports_leave_as_failure,
+        gossip.does_not_report_new_tags,
+        gossip.reaps_members_too_early,
+        gossip.freezes_quorum_view,
+        messaging.delivers_events_twice,
+        messaging.delivers_events_out_of_order,
+        messaging.does_not_report_lost_events,
+        messaging.never_repairs_gaps,
+        messaging.alters_payloads,
+        messaging.ignores_query_filters,
+        messaging.delivers_duplicate_responses,
+        messaging.delivers_late_responses,
+        messaging.completes_query_on_first_response,
+        messaging.leaves_without_announcement,
+        messaging.ignores_leave_acks,
+        messaging.failure_outranks_forced_leave,
+        messaging.force_leave_removes_live_members,
+        messaging.tags_without_a_new_incarnation,
+        messaging.epochs_are_not_compared,
+        messaging.blames_new_epoch_for_missed_probe,
+        messaging.ignores_member_tombstones,
+        data.does_not_send_removals,
+        data.ignores_received_removals,
+        data.resurrects_removed_writes,
+        data.forgets_per_key_contexts,
+        data.adopts_the_full_sender_context,
         data.leaves_are_not_saved,
-        data.decrements_do_not_count,
-        data.discards_nothing,
+        data.ignores_decrements,
+        data.ignores_discards,
         data.spends_the_rights_of_others,
-        data.resets_remember_nothing,
+        data.reset_forgets_observed_totals,
         data.keeps_one_of_concurrent_writes,
         data.digest_forgets_removals,
-        data.misses_the_last_key,
+        data.pull_response_omits_last_key,
         data.batches_are_sent_in_parts,
-        data.batches_are_passed_on_in_parts,
-        data.comparisons_show_parts_of_batches,
-        data.a_key_is_not_put_back,
+        data.batches_are_forwarded_in_parts,
+        data.range_sync_exposes_partial_batches,
+        data.rollback_skips_a_key,
         collection.lanes_belong_to_names,
         collection.keeps_a_lane_after_its_handoff,
         collection.takes_a_lane_without_catching_up,
@@ -151,20 +154,20 @@ MUTANTS = tuple(
         collection.a_successor_is_no_heir,
         collection.forgets_its_earlier_replicas_at_once,
         coordination.entries_belong_to_names,
-        coordination.entries_of_the_dead_stay,
-        coordination.nobody_is_asked,
-        coordination.nobody_gives_way,
-        coordination.terms_are_of_the_wall_clock,
-        coordination.owners_stay,
-        limits.counts_for_itself,
-        limits.promises_twice,
-        limits.keeps_what_it_gives,
-        limits.takes_answers_twice,
-        services.services_stay_without_their_member,
-        services.withdrawn_services_come_back,
-        sharding.drops_at_once,
-        sharding.one_copy_is_enough,
-        sharding.carries_out_what_is_late,
+        coordination.keeps_entries_of_failed_members,
+        coordination.leads_without_confirmation,
+        coordination.leader_ignores_later_terms,
+        coordination.terms_use_the_wall_clock,
+        coordination.never_refreshes_owners,
+        limits.ignores_remote_counts,
+        limits.grants_quota_twice,
+        limits.keeps_lent_quota,
+        limits.counts_duplicate_loans,
+        services.keeps_services_of_departed_members,
+        services.restores_deregistered_services,
+        sharding.drops_replica_without_handoff,
+        sharding.acks_write_before_replication,
+        sharding.applies_delayed_writes,
         protocol_defects.stale_claim,
         protocol_defects.second_life,
         protocol_defects.lying_ack,

@@ -1,7 +1,7 @@
-"""Print the branch coverage that random plans reach; `make sim-coverage`.
+"""Print the branch coverage that random plans reach. `make sim-coverage` runs this script.
 
-The optional arguments are the first seed and the number of plans.
-The exit status is 1 if a plan fails.
+The optional arguments are the first seed and the number of plans. The exit status is 1 if a plan
+fails.
 """
 
 import json
@@ -17,24 +17,25 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("gossip", "crdt")
 
 
-def measure(seeds, folder):
-    """Play the plans of `seeds` in a new process, and return the seeds that fail."""
+def measure(seeds, directory):
+    """Run the plans for `seeds` in a worker process, and return the seeds that fail."""
     patterns = [f"{ROOT / package}/*" for package in PACKAGES]
-    coverage = Coverage(f"{folder}/data", data_suffix=True, branch=True, include=patterns)
+    coverage = Coverage(f"{directory}/data", data_suffix=True, branch=True, include=patterns)
     with coverage.collect():
-        from coterie.sim.search.sweep import row  # imports count as well
+        # Import while collecting, so that module-level code is measured too.
+        from coterie.sim.search.sweep import row
 
         failed = [seed for seed in seeds if row(seed)["verdict"] != "held"]
     coverage.save()
     return failed
 
 
-def report(folder):
+def report(directory):
     """Print the coverage of each package, and the functions of `gossip` that were never called."""
-    coverage = Coverage(f"{folder}/data", branch=True)
-    coverage.combine([folder])
-    coverage.json_report(outfile=f"{folder}/report.json")
-    files = json.loads(Path(folder, "report.json").read_text("utf-8"))["files"]
+    coverage = Coverage(f"{directory}/data", branch=True)
+    coverage.combine([directory])
+    coverage.json_report(outfile=f"{directory}/report.json")
+    files = json.loads(Path(directory, "report.json").read_text("utf-8"))["files"]
     files = {Path(name).resolve().relative_to(ROOT): file for name, file in files.items()}
     for path, file in sorted(files.items()):
         summaries = {name: each["summary"] for name, each in file["functions"].items()}
@@ -50,11 +51,11 @@ def report(folder):
 
 def main(first=0, plans=300):
     jobs, seeds = os.cpu_count() or 1, range(first, first + plans)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         with multiprocessing.get_context("spawn").Pool(jobs, maxtasksperchild=1) as pool:
-            shares = [(seeds[job::jobs], folder) for job in range(jobs)]
-            failed = sorted(seed for share in pool.starmap(measure, shares, 1) for seed in share)
-        report(folder)
+            batches = [(seeds[job::jobs], directory) for job in range(jobs)]
+            failed = sorted(seed for batch in pool.starmap(measure, batches, 1) for seed in batch)
+        report(directory)
     print(f"{plans} plans, failed seeds: {failed or 'none'}")
     return 1 if failed else 0
 

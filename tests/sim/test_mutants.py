@@ -1,4 +1,4 @@
-"""A sweep catches mutants: a few of them here, all of them in `make mutants`."""
+"""A sweep catches mutants. This module tests a sample, and `make mutants` tests them all."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from coterie.sim.plans.runner import play
 from coterie.sim.search.swarm import draw
 from tests.marks import few
 from tests.sim.mutants import MUTANTS, Mutant
-from tests.sim.test_mutants_in_unit_tests import NOTICED, ROOT
+from tests.sim.test_mutants_in_unit_tests import CAUGHT_BY, ROOT
 
 QUICK = {
-    "foreign_incarnation": 0,
+    "accuser_raises_incarnation": 0,
     "lanes_belong_to_names": 0,
     "keeps_a_lane_after_its_handoff": 19,
     "takes_a_lane_without_catching_up": 10,
@@ -31,57 +31,58 @@ QUICK = {
     "a_successor_is_no_heir": 438,
     "forgets_its_earlier_replicas_at_once": 4,
     "no_refutation": 7,
-    "suspects_for_ever": 0,
-    "one_boot_of_nonces": 1,
+    "suspicion_never_expires": 0,
+    "repeats_nonces_after_restart": 1,
     "never_pulls": 0,
     "does_not_save_data": 0,
     "one_replica_for_all_boots": 0,
     "counts_accusers_twice": 0,
-    "one_refusal_is_a_verdict": 4,
-    "everybody_is_asked": 4,
-    "one_answer_is_enough": 2,
+    "fails_member_after_one_icmp_error": 4,
+    "ignores_query_filters": 4,
+    "completes_query_on_first_response": 2,
     "epochs_are_not_compared": 3,
-    "decrements_do_not_count": 1,
-    "discards_nothing": 2,
+    "ignores_decrements": 1,
+    "ignores_discards": 2,
     "digest_forgets_removals": 1,
     "entries_belong_to_names": 3,
-    "nobody_is_asked": 3,
-    "owners_stay": 0,
-    "promises_twice": 3,
-    "keeps_what_it_gives": 1,
-    "takes_answers_twice": 3,
-    "one_copy_is_enough": 15,
+    "leads_without_confirmation": 3,
+    "never_refreshes_owners": 0,
+    "grants_quota_twice": 3,
+    "keeps_lent_quota": 1,
+    "counts_duplicate_loans": 3,
+    "acks_write_before_replication": 15,
 }
-"""Some mutants, each with a seed that catches it; `make mutants` tries all of them."""
+"""A sample of the mutants, each with a seed that catches it."""
 
 
 @pytest.mark.parametrize("mutant", few([m for m in MUTANTS if repr(m) in QUICK], 2), ids=repr)
-def test_a_mutant_is_caught(mutant: Mutant) -> None:
-    """By the seed above. Where plans are drawn in another way since, by one of the next."""
+def test_sweep_catches_mutant(mutant: Mutant) -> None:
+    """Try a few seeds from the recorded seed, in case plan generation has changed since."""
     assert mutant.caught(seeds=5, first=QUICK[repr(mutant)]) is not None
 
 
-def test_there_are_mutants_enough_and_each_is_named_once() -> None:
+def test_mutant_list_is_large_enough_and_has_unique_names() -> None:
     names = [repr(mutant) for mutant in MUTANTS]
     assert len(names) == len({*names}) >= 20
     assert {*QUICK} <= {*names}
 
 
-def test_a_mutant_that_survives_is_told_from_one_that_is_caught() -> None:
+def test_harmless_mutant_survives() -> None:
     assert play(draw(219)).violations == ()
     assert Mutant(lambda patch: None).caught(seeds=1, first=219) is None
 
 
 class CheckedPatch(pytest.MonkeyPatch):
-    """Also checks that a replacement accepts the arguments of the function that it replaces."""
+    """A monkeypatch that requires each replacement to accept the original's arguments."""
 
     def setattr(self, *arguments):
-        if len(arguments) == 2:  # a dotted path, and the value
+        # The two-argument form takes a dotted path and the value.
+        if len(arguments) == 2:
             return super().setattr(*arguments)
         target, name, value = arguments
-        honest = inspect.getattr_static(target, name)
-        if inspect.isfunction(honest) and inspect.isfunction(value):
-            parameters = inspect.signature(honest).parameters.values()
+        original = inspect.getattr_static(target, name)
+        if inspect.isfunction(original) and inspect.isfunction(value):
+            parameters = inspect.signature(original).parameters.values()
             positional = [each for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
             required = [each for each in positional if each.default is each.empty]
             inspect.signature(value).bind_partial(*required)
@@ -89,10 +90,10 @@ class CheckedPatch(pytest.MonkeyPatch):
 
 
 def test_every_mutant_still_applies() -> None:
-    for breaks in (*(mutant.breaks for mutant in MUTANTS), *NOTICED):
+    for inject in (*(mutant.inject for mutant in MUTANTS), *CAUGHT_BY):
         with CheckedPatch.context() as patch:
-            breaks(patch)
-            assert patch._setattr or patch._setitem, f"{breaks.__name__} changes nothing"
+            inject(patch)
+            assert patch._setattr or patch._setitem, f"{inject.__name__} changes nothing"
 
 
 def test_mutants_use_only_private_names_that_exist() -> None:

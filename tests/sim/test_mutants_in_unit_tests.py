@@ -1,4 +1,4 @@
-"""Unit tests catch the mutants that random plans seldom catch."""
+"""Unit tests catch the mutants that random plans rarely catch."""
 
 from __future__ import annotations
 
@@ -9,19 +9,18 @@ from typing import Any
 import pytest
 
 from tests.marks import few
-from tests.sim import broken_disks, broken_gossip, broken_limits
-from tests.sim import broken_encryption as broken_channel
+from tests.sim import broken_disks, broken_encryption, broken_gossip, broken_limits
 
 ROOT = Path(__file__).parents[2]
-DEFECTS = broken_gossip, broken_limits, broken_channel, broken_disks
-NOTICED = {breaks: test for defects in DEFECTS for breaks, test in defects.NOTICED.items()}
+DEFECTS = broken_gossip, broken_limits, broken_encryption, broken_disks
+CAUGHT_BY = {inject: test for defects in DEFECTS for inject, test in defects.CAUGHT_BY.items()}
 
 
-class Broken:
-    """A plugin for a run of pytest within this one: plants a mutant, and counts failed tests."""
+class MutantPlugin:
+    """A plugin for a nested pytest run that injects a mutant and counts the failed tests."""
 
-    def __init__(self, breaks: Callable[[Any], None]) -> None:
-        self._breaks = breaks
+    def __init__(self, inject: Callable[[Any], None]) -> None:
+        self._inject = inject
         self.failed = 0
         self.ran = 0
 
@@ -29,21 +28,21 @@ class Broken:
     def pytest_runtest_call(self, item: pytest.Item) -> Any:
         """Run each test with the mutant."""
         with pytest.MonkeyPatch.context() as patch:
-            self._breaks(patch)
+            self._inject(patch)
             yield
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Count the test, and whether it failed."""
+        """Count the executed and the failed tests."""
         if report.when == "call":
             self.ran += 1
             self.failed += report.failed
 
 
 @pytest.mark.parametrize(
-    ("breaks", "test"), few(NOTICED.items(), 5), ids=lambda x: getattr(x, "__name__", "")
+    ("inject", "test"), few(CAUGHT_BY.items(), 5), ids=lambda x: getattr(x, "__name__", "")
 )
-def test_a_broken_rule_is_noticed(breaks: Callable[[Any], None], test: str) -> None:
-    broken = Broken(breaks)
-    pytest.main([str(ROOT / test), "-q", "-p", "no:cacheprovider"], plugins=[broken])
-    assert broken.ran > 0
-    assert broken.failed > 0
+def test_unit_test_catches_mutant(inject: Callable[[Any], None], test: str) -> None:
+    plugin = MutantPlugin(inject)
+    pytest.main([str(ROOT / test), "-q", "-p", "no:cacheprovider"], plugins=[plugin])
+    assert plugin.ran > 0
+    assert plugin.failed > 0

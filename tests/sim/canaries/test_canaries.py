@@ -1,4 +1,4 @@
-"""Every canary makes a run fail with its invariant, and leaves nothing behind."""
+"""Every canary makes a run violate its invariant, and is fully removed afterwards."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from coterie.sim import SimError, Simulation
 from coterie.sim.canaries import CANARIES, DETERMINISTIC, planted
 from coterie.sim.invariants import INVARIANTS
 
-FEW = {"id-order", "miscount", "second-life"}
+FAST_CANARIES = {"id-order", "miscount", "second-life"}
 
 
 @pytest.mark.parametrize(
     "name",
-    [name if name in FEW else pytest.param(name, marks=pytest.mark.long) for name in CANARIES],
+    [
+        name if name in FAST_CANARIES else pytest.param(name, marks=pytest.mark.long)
+        for name in CANARIES
+    ],
 )
-def test_a_canary_ends_a_run_with_its_invariant(
-    name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_canary_run_violates_its_invariant(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     code = main(["sim", "run", "--canary", name, "-o", "json"])
     result = json.loads(capsys.readouterr().out)
     assert code == 1
@@ -28,7 +29,7 @@ def test_a_canary_ends_a_run_with_its_invariant(
     assert result["replay"].endswith(f"--canary {name}")
 
 
-def test_the_list_says_what_each_one_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_canary_list_describes_every_canary(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "run", "--canary", "list"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == [*CANARIES]
@@ -37,40 +38,40 @@ def test_the_list_says_what_each_one_is(capsys: pytest.CaptureFixture[str]) -> N
     assert {canary.invariant for canary in CANARIES.values()} <= known
 
 
-def test_canaries_are_listed_for_machines(capsys: pytest.CaptureFixture[str]) -> None:
+def test_canary_list_is_available_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "run", "--canary", "list", "-o", "json"]) == 0
     listed = json.loads(capsys.readouterr().out)["canaries"]
-    assert [bird["name"] for bird in listed] == [*CANARIES]
+    assert [canary["name"] for canary in listed] == [*CANARIES]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", CANARIES)
-def test_a_canary_shows_among_few_or_says_how_many_it_needs(
+def test_canary_is_detected_at_minimum_size_and_rejected_below(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    few = CANARIES[name].nodes
-    assert main(["sim", "run", "--nodes", str(few - 1), "--canary", name]) == 2
-    assert f"needs at least {few} nodes, this run has {few - 1}" in capsys.readouterr().err
-    assert main(["sim", "run", "--nodes", str(few), "--canary", name]) == 1
+    minimum = CANARIES[name].nodes
+    assert main(["sim", "run", "--nodes", str(minimum - 1), "--canary", name]) == 2
+    assert f"needs at least {minimum} nodes, this run has {minimum - 1}" in capsys.readouterr().err
+    assert main(["sim", "run", "--nodes", str(minimum), "--canary", name]) == 1
 
 
-def test_a_canary_that_does_not_exist_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_canary_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "run", "--canary", "budgie"]) == 2
-    assert "there is no canary 'budgie'" in capsys.readouterr().err
+    assert "unknown canary 'budgie'" in capsys.readouterr().err
     with pytest.raises(SimError), planted("budgie"):
         pass
 
 
-def healthy() -> str:
+def healthy_trace_hash() -> str:
     sim = Simulation(nodes=3, seed=1)
     sim.run(5.0)
     sim.check()
     return sim.trace_hash
 
 
-def test_nothing_of_a_canary_stays() -> None:
-    before = healthy()
+def test_canary_is_removed_after_an_exception() -> None:
+    before = healthy_trace_hash()
     for name in CANARIES:
         with planted(name), pytest.raises(ZeroDivisionError):
             raise ZeroDivisionError
-    assert healthy() == before
+    assert healthy_trace_hash() == before

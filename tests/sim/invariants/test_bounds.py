@@ -1,4 +1,4 @@
-"""Every table of a member that could grow has a row in `sim.invariants.bounds`."""
+"""Every collection in a member that could grow has a limit in `sim.invariants.bounds`."""
 
 from __future__ import annotations
 
@@ -19,19 +19,20 @@ DATA = frozenset(
     "_removals _taken internal _followers history _log noted _planned "
     "_not_before tombstones".split()
 )
-"""What users wrote, and what is made of it: there is as much of that as they like."""
+"""Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
     "_buckets counts _counts _drops drops _misses _others _ring _waiting waiting kept effects "
     "_failed _table _links frames _young _latest _remembered _unanswered _places _queue "
     "_changed outcomes others work _work handlers requests".split()
 )
-"""As long as they are made, with a key for each of some words, or counted by another name: the
-table by its claims, rumors and links by how many there are, the backlog by its length.
+"""Collections that have a fixed size or a fixed set of keys, or that `bounds` measures under
+another name: the member table through its claims, rumors and links through their count, and the
+backlog through its length.
 """
 
 
-def formed() -> Simulation:
+def formed_cluster() -> Simulation:
     sim = Simulation(nodes=3, seed=1)
     sim.run(5.0)
     sim["n0"].set("cart").add("milk")
@@ -40,49 +41,51 @@ def formed() -> Simulation:
     return sim
 
 
-def tables(thing: Any, seen: set[int]) -> Iterator[str]:
-    """The names of everything that could grow within our own objects."""
-    if id(thing) in seen:
+def collection_names(obj: Any, seen: set[int]) -> Iterator[str]:
+    """Yield the name of every collection that is reachable from `obj` through coterie's objects."""
+    if id(obj) in seen:
         return
-    seen.add(id(thing))
-    slots = [name for kind in type(thing).__mro__ for name in getattr(kind, "__slots__", ())]
-    for name in (*slots, *vars(thing)) if hasattr(thing, "__dict__") else slots:
-        value = getattr(thing, name, None)
+    seen.add(id(obj))
+    slots = [name for kind in type(obj).__mro__ for name in getattr(kind, "__slots__", ())]
+    for name in (*slots, *vars(obj)) if hasattr(obj, "__dict__") else slots:
+        value = getattr(obj, name, None)
         if isinstance(value, dict | list | set | deque):
             yield name
         elif type(value).__module__.startswith(("coterie.gossip", "coterie.crdt")):
-            yield from tables(value, seen)
+            yield from collection_names(value, seen)
 
 
-def test_every_table_of_a_member_is_counted() -> None:
-    peer = formed()._world.hosts[0].peer
-    found = set(tables(peer, set()))
+def test_every_collection_of_a_member_has_a_limit() -> None:
+    peer = formed_cluster()._world.hosts[0].peer
+    found = set(collection_names(peer, set()))
     assert len(found) > 40
     counted = getsource(bounds)
     uncounted = {name for name in found - DATA - FIXED if f".{name})" not in counted}
-    assert not uncounted, f"may {uncounted} grow? add a row to sim/invariants/bounds.py"
+    assert not uncounted, (
+        f"{uncounted} may grow without limit; add a row to sim/invariants/bounds.py"
+    )
 
 
 @pytest.mark.parametrize(
-    ("what", "path"),
+    ("label", "path"),
     [
-        ("calls to others", "_reconnect._calls"),
-        ("addresses that answered", "_reconnect._answers"),
-        ("probes that may be refused", "_refusals._sent"),
+        ("pending join requests", "_reconnect._calls"),
+        ("addresses that responded", "_reconnect._answers"),
+        ("probes recorded for ICMP errors", "_refusals._sent"),
         ("members with a rate limit", "_dispatcher._rate_limiter._tokens"),
-        ("members met", "_membership._known_since"),
-        ("members forgotten", "_membership._tombstones._last"),
-        ("members that are gone", "_membership._gone"),
-        ("large tags of members", "_membership.tags._held"),
+        ("first-contact times", "_membership._known_since"),
+        ("member tombstones", "_membership._tombstones._last"),
+        ("inactive members", "_membership._gone"),
+        ("cached large tags", "_membership.tags._held"),
         ("large tags to fetch", "_membership.tags.lacking"),
-        ("members that acknowledged our leave", "_leave._acknowledged"),
-        ("members that pulled", "_replication._answered"),
-        ("starts of event streams", "_broadcasts._bases"),
-        ("events of unknown origins", "_broadcasts._early"),
+        ("leave acks", "_leave._acknowledged"),
+        ("pull sessions", "_replication._answered"),
+        ("event stream starts", "_broadcasts._bases"),
+        ("events from unknown origins", "_broadcasts._early"),
     ],
 )
-def test_a_table_that_grows_is_found(what: str, path: str) -> None:
-    host = formed()._world.hosts[0]
+def test_oversized_collection_is_reported(label: str, path: str) -> None:
+    host = formed_cluster()._world.hosts[0]
     assert host.peer is not None
     assert list(bounds.excess(host, host.peer, 3)) == []
     table: Any = host.peer
@@ -90,4 +93,4 @@ def test_a_table_that_grows_is_found(what: str, path: str) -> None:
         table = getattr(table, name)
     table.update((f"key {number}", number) for number in range(40_000))
     (found,) = bounds.excess(host, host.peer, 3)
-    assert f" {what}, at most " in found
+    assert f" {label}, expected at most " in found

@@ -1,4 +1,4 @@
-"""Each checker reports a violation when it alone is told something false."""
+"""Each checker reports a violation when its observed state is corrupted directly."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie.sim.value_paths import Place
 from tests.sim import broken_data, broken_gossip
 
 
-def formed() -> Simulation:
+def formed_cluster() -> Simulation:
     sim = Simulation(nodes=3, seed=11)
     sim.run(5.0)
     sim["n0"].set("shopping").add("quince")
@@ -25,7 +25,7 @@ def formed() -> Simulation:
     return sim
 
 
-def names(sim: Simulation) -> set[str]:
+def violated_invariants(sim: Simulation) -> set[str]:
     return {found.invariant for found in sim.violations()}
 
 
@@ -35,51 +35,51 @@ def process(sim: Simulation, index: int) -> tuple[Host, Peer]:
     return host, host.peer
 
 
-def test_a_context_that_shrinks() -> None:
-    sim = formed()
+def test_shrinking_context_is_reported() -> None:
+    sim = formed_cluster()
     _, peer = process(sim, 1)
     spans = [*peer.store.context.spans()]
     peer.store.context = CausalContext(spans[:-1])
-    assert "grows" in names(sim)
+    assert "grows" in violated_invariants(sim)
 
 
-def test_a_write_that_nobody_made() -> None:
-    sim = formed()
+def test_write_without_an_author_is_reported() -> None:
+    sim = formed_cluster()
     _, peer = process(sim, 1)
     key = next(iter(peer.store.entries))
     peer.store.context.add(("nobody", 1))
     peer.store.entries[key] = ((0, "nobody", 1, None),)
-    assert "authored" in names(sim)
+    assert "authored" in violated_invariants(sim)
 
 
-def test_a_write_with_another_payload() -> None:
-    sim = formed()
+def test_write_with_modified_payload_is_reported() -> None:
+    sim = formed_cluster()
     _, peer = process(sim, 2)
     for key, ((stamp, replica, counter, payload),) in [*peer.store.entries.items()]:
         if payload is not None:
             peer.store.entries[key] = ((stamp, replica, counter, (9, 0, 0, 0)),)
-    assert "one-dot" in names(sim)
+    assert "one-dot" in violated_invariants(sim)
 
 
-def test_a_write_that_is_gone() -> None:
-    sim = formed()
+def test_missing_write_is_reported() -> None:
+    sim = formed_cluster()
     _, peer = process(sim, 2)
     del peer.store.entries[next(iter(peer.store.entries))]
-    assert "kept" in names(sim)
+    assert "kept" in violated_invariants(sim)
 
 
-def test_an_element_that_comes_back() -> None:
-    sim = formed()
+def test_resurrected_element_is_reported() -> None:
+    sim = formed_cluster()
     _, peer = process(sim, 2)
     before = dict(peer.store.entries)
     sim["n0"].set("shopping").discard("quince")
     sim.run(5.0)
-    assert names(sim) == set()
+    assert violated_invariants(sim) == set()
     peer.store.entries.update(before)
-    assert "gone" in names(sim)
+    assert "gone" in violated_invariants(sim)
 
 
-def test_data_that_a_crash_took_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_durable_write_lost_in_a_crash_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     broken_gossip.does_not_save_data(monkeypatch)
     for after, found in ((0.5, set[str]()), (1.5, {"durable"})):
         sim = Simulation(nodes=1, seed=1)
@@ -87,47 +87,48 @@ def test_data_that_a_crash_took_away(monkeypatch: pytest.MonkeyPatch) -> None:
         sim.run(after)
         sim["n0"].crash(power=True)
         sim["n0"].restart()
-        assert names(sim) == found
+        assert violated_invariants(sim) == found
     sim = Simulation(nodes=1, seed=1)
     sim["n0"].set("shopping").add("quince")
     sim.run(5.0)
     sim["n0"].crash()
-    sim["n0"].restart(lose_disk=True)  # nobody promised that
-    assert names(sim) == set()
+    # Durability is not guaranteed if the disk is lost.
+    sim["n0"].restart(lose_disk=True)
+    assert violated_invariants(sim) == set()
 
 
-def test_leaves_that_a_disk_did_not_get(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsaved_leaves_are_reported_after_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     broken_data.leaves_are_not_saved(monkeypatch)
-    sim = formed()
+    sim = formed_cluster()
     sim["n0"].crash()
     sim["n0"].restart()
-    assert "kept" in names(sim)
+    assert "kept" in violated_invariants(sim)
 
 
-def test_a_datagram_that_was_altered_and_opened(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accepted_modified_datagram_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     sim = Simulation(nodes=2, seed=1, faults=Faults(corrupt=0.2))
     sim.run(20.0)
-    assert names(sim) == set()
-    broken_gossip.opens_what_was_altered(monkeypatch)
+    assert violated_invariants(sim) == set()
+    broken_gossip.accepts_modified_datagrams(monkeypatch)
     sim.run(20.0)
-    assert "sealed" in names(sim)
+    assert "sealed" in violated_invariants(sim)
 
 
-def test_a_belief_that_gets_older() -> None:
+def test_regression_to_an_older_claim_is_reported() -> None:
     for state, found in ((State.SUSPECT, "precedence"), (State.FAILED, "no-return")):
-        sim = formed()
+        sim = formed_cluster()
         _, peer = process(sim, 0)
         membership = peer._membership
         claim = membership.others()[0]
         membership._store(claim._replace(state=state))
-        sim._world.watch.members.told(*process(sim, 0), claim.name, 1)
+        sim._world.watch.members.on_member_event(*process(sim, 0), claim.name, 1)
         membership._store(claim)
-        sim._world.watch.members.told(*process(sim, 0), claim.name, 2)
-        assert found in names(sim)
+        sim._world.watch.members.on_member_event(*process(sim, 0), claim.name, 2)
+        assert found in violated_invariants(sim)
 
 
-def test_a_counter_that_is_not_the_sum_of_what_users_were_told() -> None:
-    sim = formed()
+def test_counter_that_differs_from_acknowledged_sum_is_reported() -> None:
+    sim = formed_cluster()
     host, peer = process(sim, 1)
     oracle, visitors = sim._world.watch.oracle, Cell(Place("counter", "visitors"))
 
@@ -139,29 +140,30 @@ def test_a_counter_that_is_not_the_sum_of_what_users_were_told() -> None:
 
     oracle.prepare(host)
     acknowledge(2)
-    assert names(sim) == set()
+    assert violated_invariants(sim) == set()
     sim["n1"].counter("visitors").increment(3)
     acknowledge(4)
-    assert "exact" in names(sim)
+    assert "exact" in violated_invariants(sim)
 
 
-def test_looking_takes_nothing_from_what_is_watched(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_demand_check_does_not_hide_later_violations(monkeypatch: pytest.MonkeyPatch) -> None:
     broken_gossip.does_not_save_data(monkeypatch)
     sim = Simulation(nodes=1, seed=1)
     sim["n0"].set("shopping").add("quince")
-    sim.check()  # at the very moment of the write
+    # Check at the same instant as the write.
+    sim.check()
     sim.run(1.5)
     sim["n0"].crash(power=True)
     sim["n0"].restart()
-    assert names(sim) == {"durable"}
+    assert violated_invariants(sim) == {"durable"}
 
 
-def test_a_value_that_does_not_equal_itself_is_no_other_value() -> None:
-    sim = formed()
+def test_nan_is_not_reported_as_a_different_value() -> None:
+    sim = formed_cluster()
     sim["n0"].register("headline").set({"cinnamon": [float("nan"), 1]})
     sim.run(5.0)
     sim["n1"].crash()
     sim["n1"].restart()
     sim.run(5.0)
     assert sim.converged()
-    assert names(sim) == set()
+    assert violated_invariants(sim) == set()

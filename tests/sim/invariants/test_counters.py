@@ -1,4 +1,4 @@
-"""The checker of counters follows changes, resets and partitions, and reports wrong sums."""
+"""The oracle tracks counters through updates, resets and partitions, and reports wrong sums."""
 
 from __future__ import annotations
 
@@ -10,35 +10,35 @@ from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome, play
 from tests.sim import broken_data
 
-CUT = ("partition", {"groups": [["n0"], ["n1", "n2"]]})
+PARTITION = ("partition", {"groups": [["n0"], ["n1", "n2"]]})
 HEAL: tuple[str, dict[str, Any]] = ("heal", {})
 
-Did = tuple[str, dict[str, Any]]
+StepSpec = tuple[str, dict[str, Any]]
 
 
-def played(*steps: Did) -> Outcome:
-    """A run with a step every four seconds, enough for news to go round."""
+def run_steps(*steps: StepSpec) -> Outcome:
+    """Run `steps` four seconds apart, which is enough for each change to replicate."""
     plan = Plan(
         nodes=3,
         seconds=4.0 * len(steps) + 20.0,
         settle=30.0,
-        steps=tuple(Step(4.0 * at, do, given) for at, (do, given) in enumerate(steps, 1)),
+        steps=tuple(Step(4.0 * at, do, arguments) for at, (do, arguments) in enumerate(steps, 1)),
     )
     return play(plan)
 
 
-def change(do: str, node: str, **given: Any) -> Did:
-    return do, {"node": node, "name": "visitors", **given}
+def change(do: str, node: str, **arguments: Any) -> StepSpec:
+    return do, {"node": node, "name": "visitors", **arguments}
 
 
 def invariants(outcome: Outcome) -> set[str]:
     return {found.invariant for found in outcome.violations}
 
 
-RESET_MEANWHILE = (
+CONCURRENT_RESET = (
     change("increment", "n0", amount=5),
     change("decrement", "n1", amount=1),
-    CUT,
+    PARTITION,
     change("increment", "n0", amount=2),
     change("reset", "n1"),
     change("increment", "n1", amount=7),
@@ -46,32 +46,32 @@ RESET_MEANWHILE = (
 )
 
 
-def test_a_reset_takes_what_it_has_seen_and_the_sums_know_it() -> None:
-    outcome = played(*RESET_MEANWHILE)
+def test_reset_cancels_only_observed_increments() -> None:
+    outcome = run_steps(*CONCURRENT_RESET)
     assert invariants(outcome) == set()
     assert {node.counter("visitors").value for node in outcome.simulation.nodes} == {2 + 7}
 
 
-def test_a_delete_takes_the_counters_below_it_and_the_sums_know_it() -> None:
-    inside = [
-        (do, {**given, "name": "map", "path": "a/b/c"} if "name" in given else given)
-        for do, given in RESET_MEANWHILE
+def test_map_delete_resets_nested_counters() -> None:
+    nested = [
+        (do, {**arguments, "name": "map", "path": "a/b/c"} if "name" in arguments else arguments)
+        for do, arguments in CONCURRENT_RESET
     ]
     delete = change("delete", "n1", type="ormap", key="a")
-    inside[4] = (delete[0], {**delete[1], "name": "map"})
-    outcome = played(*inside)
+    nested[4] = (delete[0], {**delete[1], "name": "map"})
+    outcome = run_steps(*nested)
     assert invariants(outcome) == set()
     values = [node.ormap("map").value for node in outcome.simulation.nodes]
     assert values == [{"a": {"b": {"c": 9}}}] * 3
 
 
-def test_a_reset_that_remembers_nothing_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    broken_data.resets_remember_nothing(monkeypatch)
-    assert "exact" in invariants(played(*RESET_MEANWHILE))
+def test_reset_that_forgets_observed_totals_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    broken_data.reset_forgets_observed_totals(monkeypatch)
+    assert "exact" in invariants(run_steps(*CONCURRENT_RESET))
 
 
-def test_a_change_of_nothing_is_no_event_and_not_counted() -> None:
-    outcome = played(change("increment", "n0", amount=0), change("reset", "n0"))
+def test_no_op_changes_are_not_recorded() -> None:
+    outcome = run_steps(change("increment", "n0", amount=0), change("reset", "n0"))
     assert outcome.marks["increment"] == outcome.marks["reset"] == 1
     assert not outcome.simulation._world.watch.oracle.histories
 
@@ -80,7 +80,7 @@ STOCK = (
     change("increment", "n0", type="bounded", amount=5),
     change("transfer", "n0", amount=2, to="n1"),
     change("transfer", "n1", amount=1, to="n2"),
-    CUT,
+    PARTITION,
     change("decrement", "n0", type="bounded", amount=3),
     change("decrement", "n1", type="bounded", amount=1),
     change("decrement", "n2", type="bounded", amount=1),
@@ -89,16 +89,16 @@ STOCK = (
 )
 
 
-def test_a_stock_is_never_oversold() -> None:
-    outcome = played(*STOCK)
+def test_bounded_counter_is_never_overdrawn() -> None:
+    outcome = run_steps(*STOCK)
     assert invariants(outcome) == set()
     assert outcome.marks["decrement"] == 3
     assert outcome.marks["decrement (nothing to do)"] == 1
     assert {node.bounded("visitors").value for node in outcome.simulation.nodes} == {0}
 
 
-def test_rights_that_are_spent_by_several_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_double_spent_rights_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     broken_data.spends_the_rights_of_others(monkeypatch)
-    outcome = played(*STOCK[:2], CUT, *STOCK[4:])
+    outcome = run_steps(*STOCK[:2], PARTITION, *STOCK[4:])
     assert invariants(outcome) == {"overdrawn"}
-    assert "were taken from visitors, and 5 added" in str(outcome.violations[0])
+    assert "were taken from visitors, but only 5 added" in str(outcome.violations[0])

@@ -1,4 +1,4 @@
-"""Each invariant can be found broken, and the exception tells what a reader needs."""
+"""Violations of the basic invariants are detected, and reported with enough detail to replay."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from coterie.sim.invariants import Checkers
 MEMBER = Member("n1", "id1", Address("10.0.0.2", 7847), "alive", 5, {}, None)
 
 
-def formed(nodes: int = 3) -> Simulation:
+def formed_cluster(nodes: int = 3) -> Simulation:
     sim = Simulation(nodes=nodes, seed=11, faults=Faults())
     sim.run(10.0)
     assert sim.violations() == []
@@ -31,13 +31,13 @@ def violation(sim: Simulation) -> InvariantViolation:
     return caught.value
 
 
-def test_a_violation_tells_everything_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    sim = formed()
+def test_violation_message_has_all_details_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    sim = formed_cluster()
 
-    def broken(peer: Peer) -> None:
+    def failing_check(peer: Peer) -> None:
         raise AssertionError("two timers for one probe\nand more about it")
 
-    monkeypatch.setattr(Peer, "check", broken)
+    monkeypatch.setattr(Peer, "check", failing_check)
     found = violation(sim)
     assert (found.invariant, found.node, found.time, found.seed) == ("sound", "n0", 10.0, 11)
     text = str(found)
@@ -48,79 +48,87 @@ def test_a_violation_tells_everything_in_one_line(monkeypatch: pytest.MonkeyPatc
     assert isinstance(found, SimError)
 
 
-def test_the_replay_command_names_the_faults_that_are_not_usual() -> None:
+def test_replay_command_includes_non_default_faults() -> None:
     sim = Simulation(nodes=2, seed=-3, faults=Faults(loss=0.25, delay=0.001))
     assert sim.command(4.0) == (
         "coterie sim run --nodes 2 --seconds 4.0 --seed -3 --loss 0.25 --delay 0.001"
     )
 
 
-def test_members_with_equal_contexts_and_different_digests(monkeypatch: pytest.MonkeyPatch) -> None:
-    sim = formed()
+def test_equal_contexts_with_different_digests_are_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sim = formed_cluster()
     monkeypatch.setattr(Peer, "digest", lambda peer: peer.name)
     found = violation(sim)
     assert found.invariant == "equal-state"
     assert found.node == "n1"
-    # Different digests are what must be when the contexts differ too.
+    # Different digests are expected when the contexts differ too.
     monkeypatch.setattr(Peer, "context", lambda peer: CausalContext([(peer.name, 1, 1)]))
     sim.check()
 
 
-def doctored(monkeypatch: pytest.MonkeyPatch, observer: str, subject: str, **claims: Any) -> None:
-    """One node holds something else of another."""
-    honest = Peer.members
+def falsify_member(
+    monkeypatch: pytest.MonkeyPatch, observer: str, subject: str, **changes: Any
+) -> None:
+    """Make `observer` list the member `subject` with the fields in `changes` replaced."""
+    original = Peer.members
 
     def members(peer: Peer) -> tuple[Member, ...]:
         return tuple(
-            replace(member, **claims) if (peer.name, member.name) == (observer, subject) else member
-            for member in honest(peer)
+            replace(member, **changes)
+            if (peer.name, member.name) == (observer, subject)
+            else member
+            for member in original(peer)
         )
 
     monkeypatch.setattr(Peer, "members", members)
 
 
 @pytest.mark.parametrize("state", ["suspect", "failed", "left"])
-def test_a_member_that_does_not_hold_itself_alive(
+def test_member_that_does_not_consider_itself_alive_is_reported(
     monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
-    sim = formed()
-    doctored(monkeypatch, "n2", "n2", state=state)
+    sim = formed_cluster()
+    falsify_member(monkeypatch, "n2", "n2", state=state)
     found = violation(sim)
     assert (found.invariant, found.node) == ("self-alive", "n2")
 
 
-def test_an_incarnation_that_its_owner_never_had(monkeypatch: pytest.MonkeyPatch) -> None:
-    sim = formed()
-    doctored(monkeypatch, "n0", "n2", incarnation=2**62)
+def test_unannounced_incarnation_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    sim = formed_cluster()
+    falsify_member(monkeypatch, "n0", "n2", incarnation=2**62)
     found = violation(sim)
     assert (found.invariant, found.node) == ("own-word", "n0")
     assert str(2**62) in found.detail
 
 
 @pytest.mark.parametrize(("corrupt", "found"), [(0.0, ["clean", "clean"]), (0.001, [])])
-def test_a_datagram_dropped_that_nobody_corrupted(
+def test_drops_are_reported_only_without_corruption(
     monkeypatch: pytest.MonkeyPatch, corrupt: float, found: list[str]
 ) -> None:
     sim = Simulation(nodes=2, seed=11, faults=Faults(corrupt=corrupt, loss=0.1))
     sim.run(10.0)
-    honest = Peer.statistics
-    monkeypatch.setattr(Peer, "statistics", lambda peer: replace(honest(peer), dropped={"odd": 2}))
+    original = Peer.statistics
+    monkeypatch.setattr(
+        Peer, "statistics", lambda peer: replace(original(peer), dropped={"odd": 2})
+    )
     assert [each.invariant for each in sim.violations()] == found
 
 
-def fresh() -> tuple[Checkers, Host]:
+def new_checkers() -> tuple[Checkers, Host]:
     return Checkers(), Host(0, 1, EventQueue())
 
 
-def test_a_failure_reported_in_a_calm_world() -> None:
+def test_failure_is_reported_only_in_a_run_without_faults() -> None:
     for calm, found in ((True, ["accurate"]), (False, [])):
-        checkers, host = fresh()
+        checkers, host = new_checkers()
         checkers.told(host, MemberFailed(replace(MEMBER, state="failed")), SECOND, calm=calm)
-        assert [broken.invariant.name for broken in checkers.broken] == found
+        assert [each.invariant.name for each in checkers.broken] == found
 
 
-def test_an_incarnation_that_goes_back_at_one_process() -> None:
-    checkers, host = fresh()
+def test_decreasing_incarnation_is_reported() -> None:
+    checkers, host = new_checkers()
     checkers.told(host, MemberJoined(MEMBER), 1, calm=False)
     checkers.told(host, MemberRecovered(replace(MEMBER, incarnation=5)), 2, calm=False)
     checkers.told(
@@ -128,19 +136,20 @@ def test_an_incarnation_that_goes_back_at_one_process() -> None:
     )
     assert checkers.broken == []
     checkers.told(host, MemberRecovered(replace(MEMBER, incarnation=4)), 4, calm=False)
-    assert [(broken.invariant.name, broken.at) for broken in checkers.broken] == [("forward", 4)]
+    assert [(each.invariant.name, each.at) for each in checkers.broken] == [("forward", 4)]
 
 
-def test_a_new_process_remembers_nothing_of_the_one_before() -> None:
-    checkers, host = fresh()
+def test_restarted_observer_may_report_a_lower_incarnation() -> None:
+    checkers, host = new_checkers()
     checkers.told(host, MemberJoined(MEMBER), 1, calm=False)
     host.boots += 1
     checkers.told(host, MemberJoined(replace(MEMBER, incarnation=1)), 2, calm=False)
     assert checkers.broken == []
 
 
-def test_a_process_that_is_woken_for_ever_ends_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    sim = formed(nodes=2)
-    monkeypatch.setattr(Peer, "wake", lambda peer, now: None)  # it never gets on
+def test_livelock_aborts_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    sim = formed_cluster(nodes=2)
+    # The timers stay due forever, because waking the peer has no effect.
+    monkeypatch.setattr(Peer, "wake", lambda peer, now: None)
     with pytest.raises(InvariantViolation, match="progress is broken"):
         sim.run(10.0)

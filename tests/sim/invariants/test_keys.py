@@ -1,4 +1,4 @@
-"""Repeated datagrams, secrets that change, and expelled members, in whole simulated clusters."""
+"""Replayed datagrams, secret rotation and expulsion in simulated clusters."""
 
 from __future__ import annotations
 
@@ -11,23 +11,24 @@ from coterie.sim import Faults, Simulation
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import play
 from tests.marks import few
-from tests.sim import broken_encryption as channel
+from tests.sim import broken_encryption as encryption
 
 
-def rekeyed(sim: Simulation) -> None:
-    """A secret is added, the first one removed, and n4 expelled."""
+def rotate_and_expel(sim: Simulation) -> None:
+    """Add a secret, remove the first secret, and expel n4."""
     sim.run(10.0)
     assert sim["n1"].add_secret("second")
-    sim.run(8.0)  # until n2 has heard from all that they have it
+    # Wait until n2 knows that all members have the new secret.
+    sim.run(8.0)
     assert sim["n2"].remove_secret("first")
     sim.run(2.0)
     assert sim["n0"].expel("n4", "third")
     sim.run(20.0)
 
 
-def test_an_expelled_member_goes_on_alone() -> None:
+def test_expelled_member_stays_isolated_across_restarts() -> None:
     sim = Simulation(nodes=5, seed=3, faults=Faults(replay=0.3))
-    rekeyed(sim)
+    rotate_and_expel(sim)
     assert sim.befell["replayed"] > 20
     assert sim["n0"].members() == dict.fromkeys(["n0", "n1", "n2", "n3"], "alive") | {"n4": "left"}
     assert sim["n4"].members() == dict.fromkeys(["n0", "n1", "n2", "n3"], "failed") | {
@@ -43,19 +44,22 @@ def test_an_expelled_member_goes_on_alone() -> None:
     sim.check()
 
 
-def test_nobody_is_suspected_when_secrets_are_added_and_removed() -> None:
+def test_secret_rotation_causes_no_suspicions() -> None:
     sim = Simulation(nodes=4, seed=3)
     sim.run(10.0)
-    assert not sim["n1"].remove_secret("first")  # it is the only one
+    # The only secret cannot be removed.
+    assert not sim["n1"].remove_secret("first")
     assert sim["n1"].add_secret("second")
-    assert not sim["n1"].remove_secret("first")  # the others do not have the new one yet
+    # The other members do not have the new secret yet.
+    assert not sim["n1"].remove_secret("first")
     sim.run(2.0)
     assert sim["n1"].remove_secret("first")
     sim.run(20.0)
-    sim.check()  # also that no running member was suspected
+    # This also checks that no running member was suspected.
+    sim.check()
 
 
-def test_an_operator_that_does_not_know_all_members_expels_none() -> None:
+def test_expel_is_rejected_before_joining_or_with_invalid_arguments() -> None:
     sim = Simulation(nodes=3, seed=3)
     assert not sim["n0"].expel("n2", "second")
     sim.run(10.0)
@@ -64,42 +68,42 @@ def test_an_operator_that_does_not_know_all_members_expels_none() -> None:
 
 
 CASES: list[tuple[Callable[[Any], None], str]] = [
-    (channel.numbers_are_not_looked_at, "replay"),
-    (channel.removed_secrets_let_anyone_in, "expelled"),
-    (channel.calls_list_the_caller, "replay"),
-    (channel.nobody_is_dropped, "expelled"),
+    (encryption.skips_replay_check, "replay"),
+    (encryption.removed_secrets_admit_anyone, "expelled"),
+    (encryption.join_request_alone_adds_member, "replay"),
+    (encryption.keeps_expelled_members, "expelled"),
 ]
 
 
-@pytest.mark.parametrize(("breaks", "invariant"), few(CASES, 2))
-def test_a_broken_rule_is_noticed(
-    breaks: Callable[[Any], None], invariant: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("inject", "invariant"), few(CASES, 2))
+def test_checker_reports_encryption_mutant(
+    inject: Callable[[Any], None], invariant: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sim = Simulation(nodes=5, seed=3, faults=Faults(replay=0.5))
-    breaks(monkeypatch)
-    rekeyed(sim)
+    inject(monkeypatch)
+    rotate_and_expel(sim)
     assert invariant in {violation.invariant for violation in sim.violations()}
 
 
-CUT = Step(10.0, "partition", {"groups": [["n0", "n1", "n2"], ["n3", "n4", "n5"]]})
-TWO_SIDES = (
-    CUT,
+PARTITION = Step(10.0, "partition", {"groups": [["n0", "n1", "n2"], ["n3", "n4", "n5"]]})
+CONCURRENT_EXPULSIONS = (
+    PARTITION,
     Step(11.0, "expel", {"node": "n0", "who": "n5", "secret": "here"}),
     Step(12.0, "expel", {"node": "n3", "who": "n2", "secret": "there"}),
     Step(25.0, "heal"),
 )
 
 
-def test_keyrings_of_two_sides_become_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = Plan(nodes=6, seconds=30.0, settle=60.0, seed=2, steps=TWO_SIDES)
+def test_keyrings_converge_after_a_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = Plan(nodes=6, seconds=30.0, settle=60.0, seed=2, steps=CONCURRENT_EXPULSIONS)
     outcome = play(plan)
     assert outcome.violations == ()
     assert {*outcome.core} <= {"n0", "n1", "n3", "n4"}
     assert outcome.simulation["n0"]._peer().keys.ring.closed
-    channel.keyrings_of_one_version_stay(monkeypatch)
+    encryption.keeps_own_keyring_on_version_tie(monkeypatch)
     added = [Step(s.at, "add_secret", {k: v for k, v in s.arguments.items() if k != "who"})
-             if s.do == "expel" else s for s in TWO_SIDES]  # fmt: skip
-    (broken,) = play(
+             if s.do == "expel" else s for s in CONCURRENT_EXPULSIONS]  # fmt: skip
+    (violation,) = play(
         Plan(nodes=6, seconds=30.0, settle=60.0, seed=2, steps=tuple(added))
     ).violations
-    assert "has another keyring than" in str(broken)
+    assert "has a different keyring from" in str(violation)

@@ -1,4 +1,4 @@
-"""The checker of services reports what is wrong, and nothing without it."""
+"""The services checker reports each mutant, and passes the same scenario without it."""
 
 import pytest
 
@@ -6,8 +6,8 @@ from coterie.sim import InvariantViolation, Simulation
 from tests.sim import broken_services as broken
 
 
-def story(sim):
-    """Services come and go, and a member leaves and comes back."""
+def run_scenario(sim):
+    """Register and deregister services, restart a member, and return the final providers."""
     sim.run(5)
     assert sim["n1"].offer("oven")
     assert sim["n2"].offer("oven")
@@ -23,14 +23,14 @@ def story(sim):
     return sim["n0"].offering("oven")
 
 
-def test_a_member_that_comes_back_has_its_services_again():
-    assert story(Simulation(nodes=3, seed=1)) == ["n1"]
+def test_restarted_member_restores_its_services():
+    assert run_scenario(Simulation(nodes=3, seed=1)) == ["n1"]
 
 
 @pytest.mark.parametrize(
-    "breaks", [broken.services_stay_without_their_member, broken.withdrawn_services_come_back]
+    "inject", [broken.keeps_services_of_departed_members, broken.restores_deregistered_services]
 )
-def test_a_mutant_is_reported(monkeypatch, breaks):
-    breaks(monkeypatch)
+def test_checker_reports_service_mutant(monkeypatch, inject):
+    inject(monkeypatch)
     with pytest.raises(InvariantViolation, match="offered"):
-        story(Simulation(nodes=3, seed=1))
+        run_scenario(Simulation(nodes=3, seed=1))

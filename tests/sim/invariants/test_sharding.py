@@ -1,6 +1,4 @@
-"""The checker of sharded maps reports each planted defect, and nothing in the same scenario without
-it.
-"""
+"""The sharding checker reports each mutant, and passes the same scenario without it."""
 
 from __future__ import annotations
 
@@ -18,113 +16,114 @@ from tests.sim import broken_sharding as broken
 
 KEYS = [f"key {number}" for number in range(40)]
 
-Occasion = Callable[[Simulation], None]
+Scenario = Callable[[Simulation], None]
 
 
-def use(sim: Simulation, verb: str, *nodes: str) -> None:
-    """The users of these nodes put, get or delete all entries."""
+def access_all_keys(sim: Simulation, operation: str, *nodes: str) -> None:
+    """Put, get or delete every key, taking turns among `nodes`."""
     for number, key in enumerate(KEYS):
-        sim[nodes[number % len(nodes)]].sharded(verb, key)
+        sim[nodes[number % len(nodes)]].sharded(operation, key)
         sim.run(0.01)
 
 
-def writes(sim: Simulation) -> None:
-    use(sim, "put", "n0", "n1", "n2", "n3")
+def write_from_four_nodes(sim: Simulation) -> None:
+    access_all_keys(sim, "put", "n0", "n1", "n2", "n3")
     sim.run(1.0)
 
 
-def two_join(sim: Simulation) -> None:
-    """They have to wait until they have the data, and others until they have it."""
+def two_members_join(sim: Simulation) -> None:
+    """Read from two new members while the shards are still being handed off to them."""
     sim["n3"].leave()
     sim["n4"].leave()
     sim.run(10.0)
-    use(sim, "put", "n0")
+    access_all_keys(sim, "put", "n0")
     sim.run(6.0)
-    use(sim, "get", "n0")
+    access_all_keys(sim, "get", "n0")
     sim["n3"].restart(lose_disk=True)
     sim["n4"].restart(lose_disk=True)
     for _ in range(10):
-        use(sim, "get", "n4", "n3")
+        access_all_keys(sim, "get", "n4", "n3")
 
 
-def others_write_meanwhile(sim: Simulation) -> None:
-    """While a member joins, old copies are read and written."""
-    use(sim, "put", "n0")
+def write_during_handoff(sim: Simulation) -> None:
+    """Read and write the outgoing replicas while a member joins."""
+    access_all_keys(sim, "put", "n0")
     sim["n4"].leave()
     sim.run(10.0)
     sim["n4"].restart(lose_disk=True)
     sim.run(2.0)
-    use(sim, "put", "n0")
+    access_all_keys(sim, "put", "n0")
     sim.run(6.0)
-    use(sim, "get", "n0")
+    access_all_keys(sim, "get", "n0")
     for name in ("n1", "n2", "n3"):
-        use(sim, "get", name)
+        access_all_keys(sim, "get", name)
 
 
-def one_is_cut_off(sim: Simulation) -> None:
-    """It may not say that nothing exists."""
-    use(sim, "put", "n0")
+def reader_is_partitioned(sim: Simulation) -> None:
+    """Read from a partitioned member, which must not report the entries as absent."""
+    access_all_keys(sim, "put", "n0")
     sim.run(6.0)
-    use(sim, "get", "n4")
+    access_all_keys(sim, "get", "n4")
     sim.partition({"n4"})
     for _ in range(6):
         sim.run(5.0)
-        use(sim, "get", "n4")
+        access_all_keys(sim, "get", "n4")
 
 
-def one_is_between_two_halves(sim: Simulation) -> None:
-    """What it writes in one half is not in the other one, and it reads in both."""
-    one, other = ("n0", "n1"), ("n2", "n3")
-    sim.cut([way for a in one for b in other for way in ((a, b), (b, a))])
-    use(sim, "put", "n4")
+def reader_bridges_partition(sim: Simulation) -> None:
+    """Write and read from a member that bridges two halves, which do not share its writes."""
+    left, right = ("n0", "n1"), ("n2", "n3")
+    sim.cut([link for a in left for b in right for link in ((a, b), (b, a))])
+    access_all_keys(sim, "put", "n4")
     sim.run(0.5)
     sim.cut([("n4", "n0"), ("n4", "n2")])
-    use(sim, "get", "n4")
+    access_all_keys(sim, "get", "n4")
     sim.run(2.0)
 
 
-def requests_are_late(sim: Simulation) -> None:
-    """What was written and deleted again is asked for once more."""
+def delayed_puts(sim: Simulation) -> None:
+    """Delay puts until after their keys have been deleted."""
     for name in ("n0", "n1"):
         sim.link("n4", name, delay=8.0)
-    use(sim, "put", "n4")
+    access_all_keys(sim, "put", "n4")
     for name in ("n0", "n1"):
         sim.link("n4", name)
     sim.run(1.0)
-    use(sim, "delete", "n4")
+    access_all_keys(sim, "delete", "n4")
     sim.run(12.0)
-    use(sim, "get", "n3")
+    access_all_keys(sim, "get", "n3")
     sim.run(1.0)
 
 
-CASES: list[tuple[Callable[[Any], None], Occasion, str]] = [
-    (broken.one_copy_is_enough, writes, "confirmed"),
-    (broken.is_new_in_a_partition, one_is_cut_off, "found"),
-    (broken.is_whole_at_once, two_join, "found"),
-    (broken.drops_at_once, two_join, "confirmed"),
-    (broken.has_no_use_for_its_own_writes, one_is_between_two_halves, "found"),
-    (broken.carries_out_what_is_late, requests_are_late, "found"),
-    (broken.old_copies_lag_behind, others_write_meanwhile, "found"),  # fetches without end
+CASES: list[tuple[Callable[[Any], None], Scenario, str]] = [
+    (broken.acks_write_before_replication, write_from_four_nodes, "confirmed"),
+    (broken.partition_reports_entries_as_absent, reader_is_partitioned, "found"),
+    (broken.new_replica_is_complete_immediately, two_members_join, "found"),
+    (broken.drops_replica_without_handoff, two_members_join, "confirmed"),
+    (broken.read_ignores_own_writes, reader_bridges_partition, "found"),
+    (broken.applies_delayed_writes, delayed_puts, "found"),
+    # This mutant also keeps fetching shards forever.
+    (broken.outgoing_replica_misses_writes, write_during_handoff, "found"),
 ]
 
 
-def played(occasion: Occasion) -> set[str]:
+def violated_invariants(scenario: Scenario) -> set[str]:
     timing = replace(Timing.local(), move_after=20 * SECOND)
     sim = Simulation(nodes=5, seed=4, timing=timing)
     sim.run(3.0)
     sim["n0"].sharded("get", "any")
     sim.run(5.0)
-    occasion(sim)
+    scenario(sim)
     return {violation.invariant for violation in sim.violations()}
 
 
-@pytest.mark.parametrize(("breaks", "occasion", "invariant"), few(CASES))
-def test_a_broken_rule_is_noticed(
-    breaks: Callable[[Any], None],
-    occasion: Occasion,
+@pytest.mark.parametrize(("inject", "scenario", "invariant"), few(CASES))
+def test_checker_reports_sharding_mutant(
+    inject: Callable[[Any], None],
+    scenario: Scenario,
     invariant: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert played(occasion) == set()
-    breaks(monkeypatch)
-    assert invariant in played(occasion)
+    assert violated_invariants(scenario) == set()
+    inject(monkeypatch)
+    assert invariant in violated_invariants(scenario)
