@@ -168,7 +168,7 @@ def test_invalid_broadcasts_are_rejected() -> None:
         sim["n0"].broadcast("t", "x" * 70_000)
     for _ in range(BURST):
         sim["n0"].broadcast("t")
-    with pytest.raises(SimError, match=f"more than {BURST} events"):
+    with pytest.raises(SimError, match=rf"too many events are in flight \(limit: {BURST}\)"):
         sim["n0"].broadcast("t")
     sim["n1"].pause()
     with pytest.raises(SimError, match="paused"):
