@@ -1,19 +1,19 @@
-"""Conflict-free replicated data types (CRDTs), without I/O.
+"""Delta-state conflict-free replicated data types (CRDTs). This package does no I/O.
 
-Several replicas change a value independently and exchange *deltas* (what a mutator returns) or
-whole states, in any order, any number of times, over any network. Replicas that have seen the same
-changes are in the same state:
+Replicas update a value independently and exchange either *deltas*, which the mutators return, or
+full states. Messages may be reordered or duplicated, and may travel over any transport. Replicas
+that have seen the same updates are in the same state:
 
     >>> from coterie.crdt import ORSet
     >>> a, b = ORSet("a"), ORSet("b")
-    >>> change = a.add("milk")
-    >>> b.merge(change), b.value
+    >>> delta = a.add("milk")
+    >>> b.merge(delta), b.value
     (True, frozenset({'milk'}))
 
-To read the code, begin with `context.py` (the events that a replica has seen) and `kernel.py` (the
-one join of all types, and the terms of the literature). `fragment.py` is what replicas send each
-other, `replicated.py` is what the types share; a type is one class of keys and payloads. `store.py`
-holds many named values for a node.
+To read the code, start with `context.py`, which tracks the updates a replica has seen, and
+`kernel.py`, which implements the merge for all types and maps our terms to the literature.
+`fragment.py` defines what replicas exchange. `replicated.py` holds the base class of the types;
+each type only defines its keys and payloads. `store.py` holds all the named values of a node.
 """
 
 from coterie.crdt.accessors import NamedValues

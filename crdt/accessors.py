@@ -1,4 +1,4 @@
-"""The methods that open named values by type, shared by all classes that hold a store."""
+"""Typed accessors for named values, shared by all classes that hold a store."""
 
 from __future__ import annotations
 
@@ -15,42 +15,44 @@ T = TypeVar("T", bound=Replicated)
 
 
 class NamedValues(ABC):
-    """Named values, each created by its first change. A name has one type: to open it with another
-    one is a `CrdtError`.
+    """A collection of named CRDTs. A value is created by its first update.
+
+    The accessors return live views, which reflect later updates. Each name has one type, and
+    opening it as a different type raises `CrdtError`.
     """
 
     @abstractmethod
     def open_value(self, name: str, kind: type[T]) -> T:
-        """The value called `name`, live."""
+        """Return a live view of the value called `name`, which has the type `kind`."""
 
     def counter(self, name: str) -> PNCounter:
-        """The counter called `name`, live."""
+        """Return the counter called `name`."""
         return self.open_value(name, PNCounter)
 
     def bounded(self, name: str) -> BoundedCounter:
-        """The bounded counter called `name`, live."""
+        """Return the bounded counter called `name`."""
         return self.open_value(name, BoundedCounter)
 
     def set(self, name: str) -> ORSet:
-        """The set called `name`, live."""
+        """Return the set called `name`."""
         return self.open_value(name, ORSet)
 
     def map(self, name: str) -> LWWMap:
-        """The map of plain values called `name`, live."""
+        """Return the last-writer-wins map called `name`."""
         return self.open_value(name, LWWMap)
 
     def ormap(self, name: str) -> ORMap:
-        """The map of replicated values called `name`, live."""
+        """Return the map of nested CRDTs called `name`."""
         return self.open_value(name, ORMap)
 
     def register(self, name: str) -> LWWRegister:
-        """The register called `name`, live."""
+        """Return the last-writer-wins register called `name`."""
         return self.open_value(name, LWWRegister)
 
     def mvregister(self, name: str) -> MVRegister:
-        """The multi-value register called `name`, live."""
+        """Return the multi-value register called `name`."""
         return self.open_value(name, MVRegister)
 
     def flag(self, name: str) -> EWFlag:
-        """The flag called `name`, live."""
+        """Return the flag called `name`."""
         return self.open_value(name, EWFlag)

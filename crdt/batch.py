@@ -1,24 +1,26 @@
-"""Batches: writes that another replica shows all together or not at all.
+"""Atomic batches: groups of writes that other replicas see either completely or not at all.
 
-A batch is a run of consecutive events of one replica, each of another key. A replica *has* a batch
-when its context has these events. Otherwise it may not even know of one of them as replaced: the
-next payload of a counter, or a value that a program made from the last one, contains what the batch
-did to that key. So a message about a key needs every batch that changed the key, the replaced ones
-too. Its author lists them, and a receiver that would have only a part of one refuses the message.
+A batch is a run of consecutive dots from one replica, each for a different key. A replica *has* a
+batch if its context contains all of these dots. Until then, it must not even see a write that
+supersedes one of them, because the next payload of a counter, or a value that the application
+derived from the previous value, includes the batch's effect on that key. A message about a key thus
+depends on every batch that changed the key, including superseded batches. The sender lists these
+dependencies, and the receiver rejects a message that would leave it with part of a batch.
 
-That is cheap, because little has to be listed. A replica that has a batch also has all earlier ones
-that changed the same keys, as it refused the others. So the list has the batches whose events come
-with the message, and for each key the latest one before these. The sender puts keys that share a
-new batch into one message. A receiver that lacks an earlier batch gets that by itself, and by the
-next pull at the latest: the answer has every key of every batch that the other side lacks a part
-of.
+The list stays short. A replica that has a batch also has all earlier batches on the same keys,
+because it would have rejected the batch otherwise. It is therefore enough to list the batches whose
+dots are in the message, plus the latest earlier batch for each key. The sender puts keys that share
+a new batch into the same message. A receiver that is missing an earlier batch gets it separately,
+at the latest with the next pull, whose response includes every key of every batch that the receiver
+has only in part.
 
-**All writes of a batch have one time stamp.** So of two concurrent batches over the same registers
-or entries, one wins everywhere.
+**All writes in a batch share one timestamp.** If two concurrent batches write the same registers or
+map entries, the same batch therefore wins for all of them.
 
-**The block of a batch that is under way** writes into the store as always, but nothing is noted for
-sending, saving or telling. At its end everything is put back, and what has changed happens again as
-one change. So a batch has one event for each key, and undoing it needs no code of its own.
+**While a batch is open**, its block writes to the store as usual, but nothing is recorded for
+sending, saving or notification. When the block exits, the store rolls everything back and reapplies
+the net result as a single change. A batch thus has one dot per key, and aborting needs no separate
+code path.
 """
 
 from __future__ import annotations
@@ -29,85 +31,85 @@ from weakref import ref
 
 from .context import MAX_COUNTER, CausalContext, Span
 from .errors import CrdtError
-from .fragment import Entry, NewWrite, add
+from .fragment import Entry, NewWrite, add_spans
 from .values import pack
 
-EVENTS_MAX = 10_000
-"""The greatest number of keys that one batch changes: some tenths of a second of work for each
-receiver.
-"""
+MAX_BATCH_KEYS = 10_000
+"""Maximum number of keys in a batch. Merging this many takes a few tenths of a second."""
 
 BYTES_MAX = 1024 * 1024
-"""The greatest size of the keys and payloads of a batch: a thousand datagrams."""
+"""Maximum total size of a batch's keys and payloads, about a thousand datagrams."""
 
-MESSAGE_BYTES_MAX = 8 * 1024 * 1024
-"""The greatest size of a message that is sent whole, because batches over common keys hold it
-together: half of what a parcel carries. A larger one is sent in parts.
+MAX_MESSAGE_BYTES = 8 * 1024 * 1024
+"""Maximum size of a message whose keys are tied together by overlapping batches. This is half the
+limit of a chunked transfer. A larger message is split.
 """
 
-SETTLED_MAX = 16
-"""The most replicas of which the last batch is known when it is in no log any more. With
-strangers there, it is some hundred bytes in each message."""
+MAX_STABLE_REPLICAS = 16
+"""Maximum number of replicas whose last batch is remembered after log truncation. While there are
+unknown members, this adds a few hundred bytes to each message.
+"""
 
 
 MISSING_KEYS = 512
-"""The greatest number of keys in one answer to a peer: some rounds of datagrams carry as many."""
+"""Maximum number of keys in a pull response, which takes a few rounds of datagrams."""
 
 MISSING_EVENTS = 2**16
-"""The greatest number of events in one answer to a peer. It bounds the time of a look at the log: a
-single counter may have a million events.
+"""Maximum number of dots in a pull response. This bounds the time spent scanning the log, since a
+single counter may have a million updates.
 """
 
 Log = Mapping[str, Mapping[int, bytes]]
-"""The key of each event, by replica and counter."""
+"""The key of each dot, by replica and counter."""
 
 
 class Missing(NamedTuple):
-    """The keys and events that a peer lacks."""
+    """The keys and dots that a peer is missing."""
 
     keys: dict[bytes, tuple[Span, ...]]
-    """Each key with those of its events that the peer has not seen."""
+    """Each key with its dots that the peer has not seen."""
     more: bool
-    """Whether the peer lacks more than these."""
+    """Whether the result was cut short by a limit."""
 
 
-class Block:
-    """Lives as long as the block of a batch."""
+class BlockToken:
+    """A token that lives as long as a batch's `with` block. Used through a weak reference."""
 
 
-class Attempt:
-    """A batch that is under way: what its keys had before."""
+class OpenBatch:
+    """A batch whose block is running, with the state needed to roll it back."""
 
     context: CausalContext
-    """That of the store, with `last` events of its own before the batch."""
+    """The store's context. `last` is the local replica's counter from before the batch."""
     last: int
 
-    def __init__(self, block: Block, caller: Callable[[], object]) -> None:
-        """`caller` tells which task calls."""
+    def __init__(self, block: BlockToken, caller: Callable[[], object]) -> None:
+        """Open a batch for the current task, whose identity `caller` returns."""
         self.block = ref(block)
         self.before: dict[bytes, tuple[Entry, Entry]] = {}
-        """By key, its live writes and its removals."""
-        self.waited = False
-        """Whether the node had to work meanwhile, so that all was put back."""
+        """The original live writes and removals of each modified key."""
+        self.aborted = False
+        """Whether the batch was rolled back because the node needed the store while it was open."""
         self._caller = caller
         self._task = caller()
 
     def check(self) -> None:
-        """`CrdtError` for a change that cannot be a part of it."""
+        """Raise `CrdtError` if the current task may not write, or if the batch was rolled back."""
         if self._caller() is not self._task:
             raise CrdtError(
-                "another task is within a batch, and nothing was changed: the block of a batch"
-                " must not wait for anything"
+                "cannot write while another task has a batch open; nothing was changed. The body of"
+                " a batch must not block or await"
             )
-        if self.waited:
+        if self.aborted:
             raise CrdtError(
-                "the block of a batch has waited, and nothing in it was changed: wait before or"
-                " after the block"
+                "the batch was rolled back because its body blocked or awaited; wait before or"
+                " after the batch instead"
             )
 
     def changes(self, entries: Mapping[bytes, Entry]) -> tuple[list[NewWrite], list[bytes]]:
-        """The writes and removals that make what the block has made. `ValueError` when these are
-        too many or too large.
+        """Return the writes and removals that reproduce the net effect of the block.
+
+        Raises `ValueError` if the batch has too many keys or too many bytes.
         """
         writes: list[NewWrite] = []
         removals: list[bytes] = []
@@ -118,126 +120,146 @@ class Attempt:
                 writes.append((key, payload, stamp))
             elif before and not entry:
                 removals.append(key)
-        number = len(writes) + len(removals)
-        if number > EVENTS_MAX:
-            raise ValueError(f"a batch changes at most {EVENTS_MAX} elements, not {number}")
-        size = sum(map(len, removals)) + sum(len(key) + len(pack(each)) for key, each, _ in writes)
+        count = len(writes) + len(removals)
+        if count > MAX_BATCH_KEYS:
+            raise ValueError(f"a batch can change at most {MAX_BATCH_KEYS} elements, got {count}")
+        size = sum(map(len, removals)) + sum(
+            len(key) + len(pack(value)) for key, value, _ in writes
+        )
         if size > BYTES_MAX:
-            raise ValueError(f"a batch of {size} bytes is larger than {BYTES_MAX}")
+            raise ValueError(f"a batch must not be larger than {BYTES_MAX} bytes, got {size}")
         latest = max((stamp for _, _, stamp in writes), default=0)
-        return [(key, each, latest if stamp else 0) for key, each, stamp in writes], removals
+        return [(key, value, latest if stamp else 0) for key, value, stamp in writes], removals
 
 
 def needed(listed: Iterable[Span]) -> CausalContext:
-    """The events that a message needs, from what it lists."""
+    """Return the dots that a message depends on, given the batches that it lists."""
     return CausalContext(
         (replica, 1 if first == last else first, last) for replica, first, last in listed
     )
 
 
-class Batches:
-    """The batches in the log of a store."""
+class BatchIndex:
+    """An index of the batches in a store's log."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
-        self._of: dict[bytes, dict[str, dict[int, tuple[int, int]]]] = {}
-        """By key, replica and first event: the last event, and that of the key."""
+        self._by_key: dict[bytes, dict[str, dict[int, tuple[int, int]]]] = {}
+        """Maps key, replica and first counter to the batch's last counter and the key's counter."""
         self._latest: dict[str, int] = {}
-        """By replica, the last event of the last batch that was ever here."""
+        """The last counter of each replica's most recent batch in the log."""
         self._unclear: dict[str, int] = {}
-        """The same, of a replica with which all keys were compared: it does not tell which key a
-        batch changed, so all messages need these events, until all have them."""
+        """The last counter of each replica's most recent batch learned through a range sync. A
+        range sync does not reveal which keys a batch changed, so every message depends on these
+        dots until all replicas have them.
+        """
         self._settled: dict[str, int] = {}
-        """By replica, the last event of the last batch that every replica has which this one knows:
-        the latest of them."""
+        """The last counter of each replica's most recent batch that all known replicas have.
+        Limited to the `MAX_STABLE_REPLICAS` most recent replicas.
+        """
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self._of
+        return key in self._by_key
 
     def add(self, replica: str, first: int, last: int) -> None:
-        """Add a batch, of whose events the log has the keys."""
+        """Index a batch. Its dots must already be in the log."""
         log = self._log.get(replica, {})
-        for at in range(first, last + 1):
-            if at in log:
-                self._of.setdefault(log[at], {}).setdefault(replica, {})[first] = last, at
+        for key_counter in range(first, last + 1):
+            if key_counter in log:
+                self._by_key.setdefault(log[key_counter], {}).setdefault(replica, {})[first] = (
+                    last,
+                    key_counter,
+                )
         self._latest[replica] = max(last, self._latest.get(replica, 0))
 
     def cut(self, key: bytes, replica: str, counter: int) -> int:
-        """The log drops an event of a key, after the earlier ones of its replica. Returns the first
-        event of the batch that ends with this one; 0 if none does.
+        """Update the index for a dot of `key` that is being truncated from the log.
+
+        A replica's dots must be truncated in order.
+
+        Returns:
+            The first counter of the batch that ends with this dot, or 0 if no batch does.
         """
-        by_replica, ended = self._of[key], 0
+        by_replica, completed = self._by_key[key], 0
         batches = by_replica.get(replica, {})
         while batches and (first := next(iter(batches))) <= counter:
             last, _ = batches.pop(first)
-            ended = first if last == counter else ended
+            completed = first if last == counter else completed
         if not batches:
             by_replica.pop(replica, None)
         if not by_replica:
-            del self._of[key]
+            del self._by_key[key]
         if self._latest.get(replica, MAX_COUNTER) <= counter:
             self._remember_settled(replica, self._latest.pop(replica))
-        return ended
+        return completed
 
     def _remember_settled(self, replica: str, last: int) -> None:
         self._settled[replica] = max(last, self._settled.pop(replica, 0))
-        if len(self._settled) > SETTLED_MAX:
+        if len(self._settled) > MAX_STABLE_REPLICAS:
             del self._settled[next(iter(self._settled))]
 
-    # What messages have to list.
+    # The batches that a message must list.
 
-    def arrange(
+    def group_keys(
         self, leaves: Mapping[bytes, Iterable[Span]]
     ) -> tuple[list[list[bytes]], dict[bytes, list[Span]]]:
-        """The keys in groups, of which each has to be sent in one message, and what has to be
-        listed with each key. `leaves` has the events that the message closes, by key.
+        """Group the keys that must share a message, and find the batches to list with each key.
+
+        Args:
+            leaves: The keys to send, each with the dots that it covers.
+
+        Returns:
+            The groups of keys, and the batches that each key depends on.
         """
         groups = {key: [key] for key in leaves}
         listed: dict[bytes, list[Span]] = {}
-        holders: dict[Span, bytes] = {}
+        first_key_of: dict[Span, bytes] = {}
         for key in leaves:
-            if key not in self._of:
+            if key not in self._by_key:
                 continue
-            closed = CausalContext(leaves[key])
-            for replica, batches in self._of[key].items():
+            covered = CausalContext(leaves[key])
+            for replica, batches in self._by_key[key].items():
                 for first in reversed(batches):
-                    last, at = batches[first]
+                    last, key_counter = batches[first]
                     listed.setdefault(key, []).append((replica, first, last))
-                    if (replica, at) not in closed:
-                        break  # a replica that has this one has all before
-                    _unite(groups, key, holders.setdefault((replica, first, last), key))
+                    if (replica, key_counter) not in covered:
+                        # A replica that has this batch also has all earlier batches.
+                        break
+                    _unite(groups, key, first_key_of.setdefault((replica, first, last), key))
         return [group for key, group in groups.items() if group[0] == key], listed
 
     def unclear(self) -> list[Span]:
-        """What has to be listed in every message."""
+        """Return the dependencies that every message must list, because their keys are unknown."""
         return [(replica, last, last) for replica, last in sorted(self._unclear.items())]
 
-    # What another replica lacks.
+    # What a peer is missing.
 
     def missing(self, mine: CausalContext, theirs: CausalContext) -> Missing:
-        """What a replica with the context `theirs` lacks, as far as the log has it: at most
-        `MISSING_KEYS` keys and `MISSING_EVENTS` events, and the rest of their batches.
+        """Return the logged updates that a peer with context `theirs` is missing.
+
+        The result is limited to `MISSING_KEYS` keys and `MISSING_EVENTS` dots, plus whatever is
+        needed to complete the batches involved.
         """
         keys: dict[bytes, list[Span]] = {}
-        more, room = False, MISSING_EVENTS
+        more, budget = False, MISSING_EVENTS
         for replica, low, high in mine.beyond(theirs):
-            events = self._log[replica]
+            log = self._log[replica]
             for counter in range(low, high + 1):
-                key = events[counter]
-                if not room or (key not in keys and len(keys) == MISSING_KEYS):
+                key = log[counter]
+                if not budget or (key not in keys and len(keys) == MISSING_KEYS):
                     more = True
                     break
-                room -= 1
-                add(keys, key, [(replica, counter, counter)])
+                budget -= 1
+                add_spans(keys, key, [(replica, counter, counter)])
         if more:
             self._complete(keys, theirs)
         return Missing({key: tuple(spans) for key, spans in keys.items()}, more)
 
     def _complete(self, keys: dict[bytes, list[Span]], theirs: CausalContext) -> None:
-        """Add what a replica lacks of all batches that changed these keys, and so on."""
-        complete, left = CausalContext(), list(keys)
-        while left:
-            for replica, batches in self._of.get(left.pop(), {}).items():
+        """Extend `keys` transitively with every batch that changed them and that the peer needs."""
+        complete, pending = CausalContext(), list(keys)
+        while pending:
+            for replica, batches in self._by_key.get(pending.pop(), {}).items():
                 for first in reversed(batches):
                     last, _ = batches[first]
                     if theirs.holds(replica, first, last):
@@ -248,50 +270,54 @@ class Batches:
                         key = self._log[replica].get(counter)
                         if key is not None:
                             if key not in keys:
-                                left.append(key)
-                            add(keys, key, [(replica, counter, counter)])
+                                pending.append(key)
+                            add_spans(keys, key, [(replica, counter, counter)])
 
     def unlogged(self) -> list[Span]:
-        """Return the end of each replica's last batch that the log no longer has.
+        """Return the last dot of each replica's most recent batch that is no longer in the log.
 
-        The next process treats these as unclear. It does not know which members this process had
-        stopped waiting for, and such a member may return without the batches.
+        After a restart, every message lists these dots. The new process does not know which members
+        this process had stopped waiting for, and such a member may return without the batches.
         """
         ends = dict(self._settled)
         for replica, last in self._unclear.items():
             ends[replica] = max(last, ends.get(replica, 0))
         return [(replica, last, last) for replica, last in sorted(ends.items())]
 
-    # Comparisons of all keys.
+    # Range sync.
 
     def latest(self) -> list[Span]:
-        """What a replica that compares all keys with this one has to `learn`."""
+        """Return the last dot of each replica's most recent batch, for a range sync client."""
         replicas = sorted({**self._latest, **self._unclear})
-        ends = [max(t.get(each, 0) for t in (self._latest, self._unclear)) for each in replicas]
+        ends = [
+            max(table.get(replica, 0) for table in (self._latest, self._unclear))
+            for replica in replicas
+        ]
         return [(replica, last, last) for replica, last in zip(replicas, ends, strict=True)]
 
     def learn(self, latest: Iterable[Span]) -> None:
-        """Another replica told what was `latest` there."""
+        """Record a peer's `latest` batches, whose keys are unknown."""
         for replica, _, last in latest:
             self._unclear[replica] = max(last, self._unclear.get(replica, 0))
 
     def doubt(self) -> None:
-        """There are replicas of which it is not known what they have. They may come from another
-        cluster, and lack batches that are in no log here.
+        """List the truncated batches in every message again, because unknown replicas appeared.
+
+        Such replicas may come from a different cluster and be missing those batches.
         """
         if self._settled:
             self.learn((replica, last, last) for replica, last in self._settled.items())
 
     def settle(self, stable: CausalContext) -> None:
-        """Every replica has these events."""
+        """Stop listing the batches in `stable`, which every replica has."""
         for replica, last in [*self._unclear.items()]:
             if stable.holds(replica, 1, last):
                 self._remember_settled(replica, self._unclear.pop(replica))
 
 
-def _unite(groups: dict[bytes, list[bytes]], one: bytes, other: bytes) -> None:
-    """Let two keys be in the same group."""
-    larger, smaller = groups[one], groups[other]
+def _unite(groups: dict[bytes, list[bytes]], first_key: bytes, second_key: bytes) -> None:
+    """Merge the groups that contain the two keys."""
+    larger, smaller = groups[first_key], groups[second_key]
     if larger is smaller:
         return
     if len(larger) < len(smaller):

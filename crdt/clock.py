@@ -1,12 +1,12 @@
-"""A hybrid logical clock: time stamps that follow both the wall clock and causality.
+"""A hybrid logical clock (Kulkarni et al., 2014), which follows both wall time and causality.
 
-A stamp (Kulkarni et al., 2014) is one integer of nanoseconds: the wall clock when that has moved
-ahead, else the last stamp plus one. Two rules bound the damage of a wrong clock:
+A timestamp is a single integer in nanoseconds. It is the wall clock reading if that has advanced,
+and the previous timestamp plus one otherwise. Two rules limit the damage that a wrong clock can do:
 
-* A write that replaces one from the far future gets a later stamp, because it must win; but this
-  clock does not jump ahead, so the writes to other keys keep sane stamps.
-* A replica that has seen a value can always overwrite it, so no key stays locked after a wrong
-  clock was put right.
+* A write that replaces a write from the far future gets an even later timestamp, because it must
+  win. The clock itself does not jump ahead, so writes to other keys keep sane timestamps.
+* A replica can always overwrite a value it has seen, so no key stays locked after a wrong clock has
+  been corrected.
 """
 
 from __future__ import annotations
@@ -17,64 +17,78 @@ from time import time_ns
 from .errors import OutOfRange
 
 MAX_TIMESTAMP = 2**63 - 1
-"""The greatest stamp, in nanoseconds since 1970: the year 2262. It fits a signed 64-bit integer."""
+"""Maximum timestamp, in nanoseconds since 1970 (the year 2262). Fits a signed 64-bit integer."""
 
-MAX_WALL = MAX_TIMESTAMP - 2**56
-"""The greatest reading of the wall clock that is accepted; it leaves room for 2**56 later stamps.
-"""
+MAX_WALL_CLOCK_NS = MAX_TIMESTAMP - 2**56
+"""Maximum accepted wall clock reading. Leaves headroom for 2**56 later timestamps."""
 
 MAX_DRIFT_NS = 60 * 1_000_000_000
-"""The greatest lead over the wall clock with which a received stamp still moves this clock: a
-minute, far more than the clocks of healthy machines differ.
+"""Default for how far a received timestamp may lead the wall clock and still advance this clock.
+One minute is far more than the skew between healthy hosts.
 """
 
 
 class HybridClock:
-    """A strictly monotonic source of time stamps (integer nanoseconds) for one replica.
+    """A strictly monotonic source of timestamps, in integer nanoseconds, for one replica.
 
-    `now` reads the wall clock in nanoseconds, which may jump either way. `drifted` counts the
-    received stamps that were more than `max_drift_ns` ahead of it.
+    Args:
+        now: Returns the wall clock time in nanoseconds. It may jump in either direction.
+        max_drift_ns: How far a received timestamp may lead the wall clock and still advance this
+            clock.
+
+    Attributes:
+        drifted: The number of received timestamps that exceeded `max_drift_ns`.
     """
 
     __slots__ = ("_last", "_now", "common", "drifted", "max_drift_ns")
 
     def __init__(self, now: Callable[[], int] = time_ns, max_drift_ns: int = MAX_DRIFT_NS) -> None:
         if max_drift_ns < 0:
-            raise ValueError(f"max_drift_ns must not be negative, it is {max_drift_ns}")
+            raise ValueError(f"max_drift_ns must not be negative, got {max_drift_ns}")
         self._now = now
         self._last = 0
         self.max_drift_ns = max_drift_ns
         self.drifted = 0
         self.common: Callable[[], int] | None = None
-        """The time by which writes end, where a node knows it better than its wall clock."""
+        """Returns the cluster time. A node sets this so that TTLs do not depend on its own
+        clock.
+        """
 
     def tick(self, after: int = 0) -> int:
-        """A stamp later than `after` (the stamp of the value to be replaced) and than every stamp
-        that moved this clock. An `after` from the far future does not move it.
+        """Return a timestamp later than `after` and than every timestamp that advanced this clock.
 
-        `MAX_TIMESTAMP` is followed by itself, and still locks nothing: a write replaces what its
-        replica has seen whatever the stamps are, which only order concurrent writes. `OutOfRange`,
-        and the clock does not move, when the wall clock is beyond `MAX_WALL`, because then other
-        replicas could not make later stamps.
+        `MAX_TIMESTAMP` is its own successor. This does not lock a key, because a write replaces
+        everything its replica has seen; timestamps only order concurrent writes.
+
+        Args:
+            after: The timestamp of the value being replaced. A timestamp from the far future does
+                not advance the clock.
+
+        Raises:
+            OutOfRange: The wall clock is beyond `MAX_WALL_CLOCK_NS`, so other replicas could not
+                produce later timestamps. The clock does not advance.
+            TypeError: The wall clock did not return an integer.
         """
         wall = self._now()
-        if wall > MAX_WALL:
+        if wall > MAX_WALL_CLOCK_NS:
             raise OutOfRange(
-                f"a time stamp of {wall} ns could not be followed: set this machine's clock"
+                f"the wall clock reads {wall} ns, which is out of range; correct this host's clock"
             )
         if type(wall) is not int:
-            raise TypeError(f"a clock gives an int of nanoseconds, not {type(wall).__name__}")
+            raise TypeError(
+                f"the clock must return nanoseconds as an int, not {type(wall).__name__}"
+            )
         stamp = self._last + 1
         stamp = max(stamp, wall)
         if after < stamp:
             self._last = stamp
             return stamp
-        if after <= self._bound(wall):
+        if after <= self._max_accepted_stamp(wall):
             self._last = after + 1
         return min(after + 1, MAX_TIMESTAMP)
 
     def ticks(self, afters: Sequence[int]) -> list[int]:
-        """Stamps for several writes made at once, each later than its one of `afters`."""
+        """Return timestamps for a group of writes, each later than its counterpart in `afters`."""
         first = self.tick()
         if max(afters, default=0) < first:
             self._last = first + max(0, len(afters) - 1)
@@ -82,17 +96,19 @@ class HybridClock:
         return [self.tick(after) for after in afters]
 
     def wall(self) -> int:
-        """The wall clock, which may be wrong."""
+        """Return the raw wall clock reading, which may be wrong."""
         return self._now()
 
     def present(self) -> int:
-        """The time by which writes end: that of the wall clock, or `common`."""
+        """Return the time to check expiry against: `common` if it is set, else the wall clock."""
         return self._now() if self.common is None else self.common()
 
     def time(self) -> int:
-        """The time from which a new write lives. Without a `common` one, it is that of the wall
-        clock, or of the latest stamp that was seen, if that is ahead of it, but by no more than
-        `max_drift_ns`. So a slow clock follows those of others.
+        """Return the time from which the TTL of a new write is measured.
+
+        This is the cluster time if `common` is set. Otherwise it is the later of the wall clock and
+        the latest timestamp seen, capped at `max_drift_ns` ahead of the wall clock. A slow clock
+        therefore follows the other replicas.
         """
         if self.common is not None:
             return self.common()
@@ -100,18 +116,19 @@ class HybridClock:
         return max(wall, min(self._last, wall + self.max_drift_ns))
 
     def observe(self, stamps: Collection[int]) -> None:
-        """Move this clock up to received stamps, as far as `max_drift_ns` allows, so that the next
-        ticks are later.
+        """Advance the clock to the received `stamps`, so that subsequent ticks are later.
+
+        Timestamps more than `max_drift_ns` ahead of the wall clock are only counted in `drifted`.
         """
         if not stamps or (latest := max(stamps)) <= self._last:
             return
-        bound = self._bound(self._now())
+        bound = self._max_accepted_stamp(self._now())
         for stamp in stamps if latest > bound else (latest,):
             if stamp > bound:
                 self.drifted += 1
             elif stamp > self._last:
                 self._last = stamp
 
-    def _bound(self, wall: int) -> int:
-        """The greatest stamp that moves this clock."""
-        return min(wall + self.max_drift_ns, MAX_WALL)
+    def _max_accepted_stamp(self, wall: int) -> int:
+        """Return the latest timestamp that may advance this clock."""
+        return min(wall + self.max_drift_ns, MAX_WALL_CLOCK_NS)

@@ -1,31 +1,33 @@
-"""The encoding of fragments: canonical, compact, and safe to read from untrusted sources.
+"""The binary encoding of fragments: canonical, compact, and safe to decode from untrusted input.
 
-Layout (msgpack after one version byte):
+A message is one version byte followed by a msgpack array:
 
     [kind, replicas, complete, known, live, keys, stamps, payloads, marks, batches?]
 
-`live` has the dots of the live writes, ordered by replica and counter. The next three columns have
-the keys, time stamps and payloads of the same writes in the same order: consecutive writes of one
-replica differ little. `marks` is `[[key, slots, beyond], …]` in order of keys. `replicas` has each
-replica's name once, and everything else refers to it by index; a context is
-`[index, low, length - 1, …]`, and so are the batches, which are left out if there are none.
+`live` holds the dots of the live writes, sorted by replica and counter. The next three columns hold
+the keys, timestamps and payloads of those writes in the same order, which compresses well because
+consecutive writes of a replica tend to be similar. `marks` holds the per-key contexts as `[[key,
+covered, beyond], …]`, sorted by key. `replicas` lists each replica name once, and all other fields
+refer to replicas by index. A causal context is encoded as `[index, low, length - 1, …]`. `batches`
+has the same form and is omitted when empty.
 
-The columns have many values of one sort in few bytes of msgpack, which C code reads in one pass:
+Each column packs many values into a few msgpack objects, which C code decodes in a single pass:
 
-    live       [index, low, length - 1, …]     runs of consecutive events, as in a context
-    keys       [prefix, lengths, blob]         the common prefix once; the rests concatenated
-    stamps     [first, difference, …]          [] when all are 0
-    payloads   [values]                        one by one, in general
-               [lengths, blob]                 when all are str, or all are bytes
-               []                              when all are None
+    live       [index, low, length - 1, …]     runs of consecutive dots, as in a context
+    keys       [prefix, lengths, blob]         the common prefix, then the concatenated suffixes
+    stamps     [first, difference, …]          [] if all timestamps are 0
+    payloads   [values]                        the general case
+               [lengths, blob]                 if all payloads are str, or all are bytes
+               []                              if all payloads are None
 
-`lengths` is one number when all lengths are equal and not 0, otherwise a list of them. The size of
-the input bounds what a reader allocates.
+`lengths` is a single number if all lengths are equal and nonzero, and a list otherwise. The memory
+that the decoder allocates is bounded by the size of its input.
 
-Equal fragments have equal bytes.
+The encoding is canonical: equal fragments encode to equal bytes.
 
-Members of a cluster also send fragments whose `known` stands on a baseline that both have. These
-begin with another version byte and the baseline's id, and `known` has only what is beyond it.
+Cluster members can also encode `known` relative to a baseline that both sides have. Such a message
+starts with a different version byte and the baseline's ID, and `known` contains only the dots
+beyond the baseline.
 """
 
 from __future__ import annotations
@@ -39,101 +41,121 @@ import msgpack
 
 from .context import BASELINE_ID_BYTES, MAX_COUNTER, NO_BASELINE, Baseline, CausalContext, Span
 from .errors import CrdtError
-from .fragment import NO_MARK, NOTHING, Base, Entry, Event, Fragment, Mark, Payload, Write, is_seen
+from .fragment import (
+    NO_KEY_CONTEXT,
+    NOTHING,
+    BaseContext,
+    Entry,
+    Fragment,
+    LocalUpdate,
+    Mark,
+    Payload,
+    Write,
+    is_seen,
+)
 from .schema import Kind
 from .values import unpack
 
 FORMAT = 2
-"""The version of this layout. A reader refuses all others."""
+"""The version byte of this layout. The decoder rejects unknown versions."""
 
-BASED = 3
-"""The version byte of a fragment on a baseline."""
+BASELINE_FORMAT = 3
+"""The version byte of a fragment that is encoded relative to a baseline."""
 
-AHEAD_SPANS_MAX = 2**20
-"""The greatest number of spans that one message may add to extra contexts: `known` is kept once for
-each key that is ahead of it, so without a limit a short message could take much memory.
+MAX_EXTRA_CONTEXT_SPANS = 2**20
+"""Maximum number of spans that one message may add to the receiver's extra contexts. The receiver
+copies `known` for each key that is ahead of it, so without a limit a short message could consume a
+lot of memory.
 """
 
 pack_small: Callable[[Any], bytes] = msgpack.Packer().pack
-"""As `values.pack`, in a third of the time where there is little to pack: it has its buffer."""
+"""Equivalent to `values.pack`, but reuses its buffer. About three times faster for small inputs."""
 
 
-# Writing.
+# Encoding.
 
 
 def encode(kind: int, fragment: Fragment, *, based: bool = False) -> bytes:
-    """The encoding of a fragment; `based` for a reader that has the same baseline."""
+    """Encode `fragment`. Set `based` only if the receiver has the fragment's baseline."""
     indexes: dict[str, int] = {}
     seen, head = fragment.known, _FORMAT_BYTE
     if based and seen.baseline is not NO_BASELINE:
-        head = bytes([BASED]) + seen.baseline.id
-    known = _flat(seen.spans() if head is _FORMAT_BYTE else seen.beyond_baseline(), indexes)
-    live, *columns = _columns(fragment.entries, indexes)
-    marks = [
-        [key, _flat(mark.slots, indexes), _flat(mark.beyond.spans(), indexes)]
-        for key, mark in sorted(fragment.marks.items())
+        head = bytes([BASELINE_FORMAT]) + seen.baseline.id
+    known = _flatten_spans(
+        seen.spans() if head is _FORMAT_BYTE else seen.beyond_baseline(), indexes
+    )
+    live, *columns = _encode_columns(fragment.entries, indexes)
+    key_contexts = [
+        [
+            key,
+            _flatten_spans(key_context.covered, indexes),
+            _flatten_spans(key_context.beyond.spans(), indexes),
+        ]
+        for key, key_context in sorted(fragment.marks.items())
     ]
-    batches = [_flat(fragment.batches, indexes)] if fragment.batches else []
+    batches = [_flatten_spans(fragment.batches, indexes)] if fragment.batches else []
     return head + pack_small(
-        [kind, list(indexes), fragment.complete, known, live, *columns, marks, *batches]
+        [kind, list(indexes), fragment.complete, known, live, *columns, key_contexts, *batches]
     )
 
 
 _FORMAT_BYTE = bytes([FORMAT])
 
 
-def _flat(spans: Iterable[Span], indexes: dict[str, int]) -> list[int]:
+def _flatten_spans(spans: Iterable[Span], indexes: dict[str, int]) -> list[int]:
     flat: list[int] = []
     for replica, low, high in spans:
         flat += (indexes.setdefault(replica, len(indexes)), low, high - low)
     return flat
 
 
-def _columns(
+def _encode_columns(
     entries: Mapping[bytes, Entry], indexes: dict[str, int]
 ) -> tuple[list[int], list[Any], list[int], list[Any]]:
-    """The writes in order of replica and counter: their dots, keys, stamps and payloads."""
+    """Return the dot, key, timestamp and payload columns, sorted by replica and counter."""
     keys, writes = list(entries), [write for entry in entries.values() for write in entry]
     if len(keys) != len(writes):
         keys = [key for key, entry in entries.items() for _ in entry]
     replicas, counters = [write[1] for write in writes], [write[2] for write in writes]
-    if not _in_order(replicas, counters):
-        places = sorted(range(len(writes)), key=counters.__getitem__)
-        places.sort(key=replicas.__getitem__)
-        in_order: Callable[[Any], Any] = itemgetter(*places)
-        keys, writes, replicas, counters = map(in_order, (keys, writes, replicas, counters))
+    if not _is_sorted_single_replica(replicas, counters):
+        order = sorted(range(len(writes)), key=counters.__getitem__)
+        order.sort(key=replicas.__getitem__)
+        reorder: Callable[[Any], Any] = itemgetter(*order)
+        keys, writes, replicas, counters = map(reorder, (keys, writes, replicas, counters))
     stamps, payloads = [write[0] for write in writes], [write[3] for write in writes]
-    live = _live(replicas, counters, indexes)
+    live = _encode_live_dots(replicas, counters, indexes)
     return live, pack_keys(keys), pack_stamps(stamps), pack_payloads(payloads)
 
 
-def _in_order(replicas: Sequence[str], counters: list[int]) -> bool:
-    """Whether these are the dots of one replica in order: the usual case, and cheap to check."""
+def _is_sorted_single_replica(replicas: Sequence[str], counters: list[int]) -> bool:
+    """Return whether the dots are sorted and from one replica, which is the common case."""
     one = not replicas or replicas.count(replicas[0]) == len(replicas)
     return one and counters == sorted(counters)
 
 
-def _live(replicas: Sequence[str], counters: Sequence[int], indexes: dict[str, int]) -> list[int]:
+def _encode_live_dots(
+    replicas: Sequence[str], counters: Sequence[int], indexes: dict[str, int]
+) -> list[int]:
     if not replicas:
         return []
     if replicas[0] is replicas[-1] and counters[-1] - counters[0] == len(counters) - 1:
         return [indexes.setdefault(replicas[0], len(indexes)), counters[0], len(counters) - 1]
-    at = (indexes.setdefault(replica, len(indexes)) for replica in replicas)
-    return list(runs(zip(at, counters, strict=True)))
+    replica_indexes = (indexes.setdefault(replica, len(indexes)) for replica in replicas)
+    return list(encode_runs(zip(replica_indexes, counters, strict=True)))
 
 
-def encode_write(kind: int, key: bytes, event: Event) -> bytes:
-    """The delta of one write: the same bytes as from `encode`, several times faster."""
+def encode_write(kind: int, key: bytes, event: LocalUpdate) -> bytes:
+    """Encode the delta of a single write. Matches `encode`, but is several times faster."""
     ((stamp, _, counter, payload),), _, base, _ = event
     if base.encoded is None or base.encoded[0] != kind:
-        base.encoded = kind, *_common(kind, base)
-    _, head, spans, at = base.encoded
+        base.encoded = kind, *_delta_template(kind, base)
+    _, head, spans, own_span = base.encoded
     known = spans.copy()
-    known[at + 2] += counter
+    known[own_span + 2] += counter
     rest = [
         known,
-        [spans[at], counter, 0],
-        [key, [0], b""] if len(key) <= PREFIX_BYTES_MAX else pack_keys([key]),
+        [spans[own_span], counter, 0],
+        [key, [0], b""] if len(key) <= MAX_PREFIX_BYTES else pack_keys([key]),
         [stamp] if stamp else [],
         pack_payloads([payload]),
         [],
@@ -141,35 +163,48 @@ def encode_write(kind: int, key: bytes, event: Event) -> bytes:
     return head + pack_small(rest)[1:]
 
 
-def _common(kind: int, base: Base) -> tuple[bytes, list[int], int]:
-    """What the deltas of all events after `base` have in common: their first bytes, the spans of
-    their context, and the place among these of the replica's own last span, whose length is open.
+def _delta_template(kind: int, base: BaseContext) -> tuple[bytes, list[int], int]:
+    """Precompute what the deltas of all updates that share `base` have in common.
+
+    Returns:
+        The leading bytes of the message, the flattened spans of its context, and the offset of the
+        local replica's last span. Adding an update's counter to the length field of that span
+        completes the context.
     """
     replica, known = base.replica, base.context.copy()
     known.advance(replica)
     indexes: dict[str, int] = {}
-    spans = _flat(known.spans(), indexes)
-    (*_, at) = (place for place in range(0, len(spans), 3) if spans[place] == indexes[replica])
-    spans[at + 2] = -spans[at + 1]
-    nine_follow = _FORMAT_BYTE + pack_small([None] * 9)[:1]
-    return nine_follow + pack_small([kind, list(indexes), False])[1:], spans, at
+    spans = _flatten_spans(known.spans(), indexes)
+    (*_, own_span) = (
+        offset for offset in range(0, len(spans), 3) if spans[offset] == indexes[replica]
+    )
+    spans[own_span + 2] = -spans[own_span + 1]
+    # Take the msgpack header of a nine-element array. The elements are packed in two pieces.
+    array_header = _FORMAT_BYTE + pack_small([None] * 9)[:1]
+    return array_header + pack_small([kind, list(indexes), False])[1:], spans, own_span
 
 
-# Reading.
+# Decoding.
 
 
 def baseline_of(data: bytes) -> bytes:
-    """The id of the baseline that is needed to decode these bytes; empty when none is."""
-    based = data[:1] == bytes([BASED]) and len(data) > BASELINE_ID_BYTES
+    """Return the ID of the baseline needed to decode `data`, or b"" if it needs no baseline."""
+    based = data[:1] == bytes([BASELINE_FORMAT]) and len(data) > BASELINE_ID_BYTES
     return data[1 : 1 + BASELINE_ID_BYTES] if based else b""
 
 
 def decode(
     data: bytes, types: Mapping[int, Kind], baseline: Baseline = NO_BASELINE
 ) -> tuple[int, Fragment]:
-    """The kind and the fragment of untrusted bytes; `baseline` is the one that they need.
+    """Decode untrusted bytes into a kind and a fragment.
 
-    `CrdtError` for malformed bytes, another format version, or a kind that is not in `types`.
+    Args:
+        data: The encoded fragment.
+        types: The acceptable types, by kind.
+        baseline: The baseline that `data` refers to, if any.
+
+    Raises:
+        CrdtError: `data` is malformed, has an unknown version, or has a kind not in `types`.
     """
     if type(data) is not bytes or not data:
         raise malformed()
@@ -177,39 +212,42 @@ def decode(
     if baseline is not NO_BASELINE and baseline_of(data) == baseline.id:
         start += BASELINE_ID_BYTES
     elif data[0] != FORMAT:
-        raise CrdtError(f"format version {data[0]} is unknown here (this is version {FORMAT})")
+        raise CrdtError(f"unsupported format version {data[0]}, expected version {FORMAT}")
     body = unpack(data[start:])
     require(type(body) is list and 9 <= len(body) <= 10)
-    kind, replicas, complete, known, live, keys, stamps, payloads, marks, *rest = body
+    kind, replicas, complete, known, live, keys, stamps, payloads, key_contexts, *rest = body
     if type(kind) is not int or kind not in types:
-        raise CrdtError("these bytes hold another type")
+        raise CrdtError("cannot decode the data: it contains a different CRDT type")
     require(type(replicas) is list and all(type(name) is str and name for name in replicas))
     require(len(dict.fromkeys(replicas)) == len(replicas) and type(complete) is bool)
     schema = types[kind]
-    seen = CausalContext(_spans(known, replicas), baseline if start > 1 else NO_BASELINE)
-    held = _spans(live, replicas)
-    entries = _entries(held, keys, stamps, payloads, schema)
-    by_key = _marks(marks, replicas, schema)
-    if not all(seen.holds(*span) for span in held):  # an author has seen what it sends
+    seen = CausalContext(_decode_spans(known, replicas), baseline if start > 1 else NO_BASELINE)
+    live_spans = _decode_spans(live, replicas)
+    entries = _decode_entries(live_spans, keys, stamps, payloads, schema)
+    by_key = _decode_key_contexts(key_contexts, replicas, schema)
+    # The sender must have seen every write it sends, either globally or for that key.
+    if not all(seen.holds(*span) for span in live_spans):
         for key, entry in entries.items():
-            require(is_seen(entry, seen, by_key.get(key, NO_MARK).beyond))
-    # A key with dots beyond `known` is kept with a copy of `known`, but in a whole state without.
-    ahead = sum(1 for mark in by_key.values() if mark.beyond)
-    require(complete or ahead * (len(known) // 3) <= AHEAD_SPANS_MAX)
-    batches = [span for flat in rest for span in _batches(flat, replicas)]
+            require(is_seen(entry, seen, by_key.get(key, NO_KEY_CONTEXT).beyond))
+    # The receiver copies `known` for each key that has dots beyond it, except in a full state.
+    ahead = sum(1 for key_context in by_key.values() if key_context.beyond)
+    require(complete or ahead * (len(known) // 3) <= MAX_EXTRA_CONTEXT_SPANS)
+    batches = [span for flat in rest for span in _decode_batches(flat, replicas)]
     return kind, Fragment(entries, seen, by_key, complete, batches)
 
 
-def _spans(flat: Any, replicas: Sequence[str]) -> list[Span]:
-    """The spans of a context. Those of one replica have to be in order and not adjacent, so a
-    context is built from them in linear time.
+def _decode_spans(flat: Any, replicas: Sequence[str]) -> list[Span]:
+    """Decode the spans of a context.
+
+    The spans of each replica must be sorted and not adjacent, so that building a context from them
+    takes linear time.
     """
     numbers = require_ints(flat)
     require(len(numbers) % 3 == 0)
     ends: dict[int, int] = {}
     spans = []
-    for at in range(0, len(numbers), 3):
-        index, low, length = numbers[at : at + 3]
+    for offset in range(0, len(numbers), 3):
+        index, low, length = numbers[offset : offset + 3]
         require(0 <= index < len(replicas))
         require(ends.get(index, -1) + 1 < low and 0 <= length <= MAX_COUNTER - low)
         ends[index] = low + length
@@ -217,18 +255,18 @@ def _spans(flat: Any, replicas: Sequence[str]) -> list[Span]:
     return spans
 
 
-def _batches(flat: Any, replicas: Sequence[str]) -> list[Span]:
-    """Spans in any order: one batch may follow another."""
+def _decode_batches(flat: Any, replicas: Sequence[str]) -> list[Span]:
+    """Decode the spans of batches, which may be adjacent and in any order."""
     numbers = require_ints(flat)
     require(len(numbers) % 3 == 0 < len(numbers))
-    triples = [numbers[at : at + 3] for at in range(0, len(numbers), 3)]
-    return [span for triple in triples for span in _spans(triple, replicas)]
+    triples = [numbers[offset : offset + 3] for offset in range(0, len(numbers), 3)]
+    return [span for triple in triples for span in _decode_spans(triple, replicas)]
 
 
-def _entries(
+def _decode_entries(
     live: Sequence[Span], keys: Any, stamps: Any, payloads: Any, schema: Kind
 ) -> dict[bytes, Entry]:
-    """The live writes by key, the greatest of each key first."""
+    """Decode the live writes and group them by key, with the greatest write of each key first."""
     keys = unpack_keys(keys)
     count = len(keys)
     require(sum(high - low + 1 for _, low, high in live) == count)
@@ -238,27 +276,29 @@ def _entries(
     counters = chain.from_iterable(range(low, high + 1) for _, low, high in live)
     writes = list(zip(stamps, replicas, counters, payloads, strict=True))
     entries: dict[bytes, Entry] = dict(zip(keys, zip(writes), strict=True))
-    return entries if len(entries) == count else _with_siblings(keys, writes)
+    return entries if len(entries) == count else _group_by_key(keys, writes)
 
 
-def _with_siblings(keys: Sequence[bytes], writes: Sequence[Write]) -> dict[bytes, Entry]:
+def _group_by_key(keys: Sequence[bytes], writes: Sequence[Write]) -> dict[bytes, Entry]:
     gathered: dict[bytes, list[Write]] = {}
     for key, write in zip(keys, writes, strict=True):
         gathered.setdefault(key, []).append(write)
     return {key: tuple(sorted(each, reverse=True)) for key, each in gathered.items()}
 
 
-def _marks(marks: Any, replicas: Sequence[str], schema: Kind) -> dict[bytes, Mark]:
-    require(type(marks) is list)
+def _decode_key_contexts(
+    key_contexts: Any, replicas: Sequence[str], schema: Kind
+) -> dict[bytes, Mark]:
+    require(type(key_contexts) is list)
     by_key: dict[bytes, Mark] = {}
-    for mark in marks:
-        require(type(mark) is list and len(mark) == 3)
-        key, slots, beyond = mark
+    for key_context in key_contexts:
+        require(type(key_context) is list and len(key_context) == 3)
+        key, covered, beyond = key_context
         require(type(key) is bytes and key not in by_key)
         schema.check_key(key)
-        ahead = _spans(beyond, replicas)
+        ahead = _decode_spans(beyond, replicas)
         by_key[key] = Mark(
-            tuple(_spans(slots, replicas)), CausalContext(ahead) if ahead else NOTHING
+            tuple(_decode_spans(covered, replicas)), CausalContext(ahead) if ahead else NOTHING
         )
     return by_key
 
@@ -266,28 +306,27 @@ def _marks(marks: Any, replicas: Sequence[str], schema: Kind) -> dict[bytes, Mar
 # Columns.
 
 
-PREFIX_BYTES_MAX = 128
-"""The greatest length of a common prefix. It also bounds how much larger keys can be in memory than
-in the bytes that they were read from.
+MAX_PREFIX_BYTES = 128
+"""Maximum length of the common key prefix. This also bounds how much larger the decoded keys can be
+than their encoding.
 """
 
-Text = Any
-"""str or bytes."""
+StrOrBytes = Any
 
 
 def malformed() -> CrdtError:
-    """The error for bytes that no encoder of ours makes."""
-    return CrdtError("malformed bytes: not a replicated state")
+    """Return the error for input that our encoder cannot have produced."""
+    return CrdtError("malformed bytes: not a valid CRDT state or delta")
 
 
 def require(condition: bool) -> None:
-    """`CrdtError` unless a condition holds that every encoder of ours keeps."""
+    """Raise `CrdtError` if `condition`, an invariant of valid encodings, is false."""
     if not condition:
         raise malformed()
 
 
 def require_ints(numbers: Any) -> list[int]:
-    """`numbers`, if it is a list of integers without bools; `CrdtError` otherwise."""
+    """Return `numbers` if it is a list of ints (not bools), and raise `CrdtError` otherwise."""
     require(type(numbers) is list and set(map(type, numbers)) <= {int})
     return numbers  # type: ignore[no-any-return]
 
@@ -295,16 +334,16 @@ def require_ints(numbers: Any) -> list[int]:
 # Concatenated strings.
 
 
-def _pack_lengths(texts: Sequence[Text]) -> Any:
-    lengths = list(map(len, texts))
+def _pack_lengths(strings: Sequence[StrOrBytes]) -> Any:
+    lengths = list(map(len, strings))
     first = lengths[0]
     return first if first and lengths.count(first) == len(lengths) else lengths
 
 
-def _unpack_lengths(lengths: Any, blob: Text) -> list[Text]:
+def _unpack_lengths(lengths: Any, blob: StrOrBytes) -> list[StrOrBytes]:
     if type(lengths) is int:
         require(lengths > 0 and len(blob) % lengths == 0)
-        return [blob[at : at + lengths] for at in range(0, len(blob), lengths)]
+        return [blob[offset : offset + lengths] for offset in range(0, len(blob), lengths)]
     require_ints(lengths)
     require(not lengths or min(lengths) >= 0)
     ends = list(accumulate(lengths, initial=0))
@@ -316,42 +355,44 @@ def _unpack_lengths(lengths: Any, blob: Text) -> list[Text]:
 
 
 def pack_keys(keys: Sequence[bytes]) -> list[Any]:
-    """The column of some keys."""
+    """Encode `keys` as a column, storing their common prefix once."""
     if not keys:
         return []
     first, last = min(keys), max(keys)
-    cut = 0
-    for mine, other in zip(first[:PREFIX_BYTES_MAX], last, strict=False):
-        if mine != other:
+    prefix_length = 0
+    for first_byte, last_byte in zip(first[:MAX_PREFIX_BYTES], last, strict=False):
+        if first_byte != last_byte:
             break
-        cut += 1
-    rest = [*map(bytes.removeprefix, keys, repeat(first[:cut]))] if cut else keys
-    return [first[:cut], _pack_lengths(rest), b"".join(rest)]
+        prefix_length += 1
+    suffixes = (
+        [*map(bytes.removeprefix, keys, repeat(first[:prefix_length]))] if prefix_length else keys
+    )
+    return [first[:prefix_length], _pack_lengths(suffixes), b"".join(suffixes)]
 
 
 def unpack_keys(column: Any) -> list[bytes]:
-    """The keys of an untrusted column; `CrdtError` when it is malformed."""
+    """Decode an untrusted key column. Raises `CrdtError` if it is malformed."""
     require(type(column) is list)
     if not column:
         return []
     require(len(column) == 3)
     prefix, lengths, blob = column
     require(type(prefix) is bytes and type(blob) is bytes)
-    require(len(prefix) <= PREFIX_BYTES_MAX)
-    rest = _unpack_lengths(lengths, blob)
-    return [prefix + key for key in rest] if prefix else rest
+    require(len(prefix) <= MAX_PREFIX_BYTES)
+    suffixes = _unpack_lengths(lengths, blob)
+    return [prefix + key for key in suffixes] if prefix else suffixes
 
 
-# Stamps.
+# Timestamps.
 
 
 def pack_stamps(stamps: Sequence[int]) -> list[int]:
-    """The column of time stamps: their differences, which are small for one replica's writes."""
+    """Encode timestamps as differences, which are small between the writes of one replica."""
     return list(map(sub, stamps, chain((0,), stamps))) if any(stamps) else []
 
 
 def unpack_stamps(column: Any, count: int) -> list[int]:
-    """The `count` time stamps of an untrusted column; `CrdtError` when it is malformed."""
+    """Decode an untrusted column of `count` timestamps. Raises `CrdtError` if it is malformed."""
     if column == []:
         return [0] * count
     stamps = list(accumulate(require_ints(column)))
@@ -363,7 +404,7 @@ def unpack_stamps(column: Any, count: int) -> list[int]:
 
 
 def pack_payloads(payloads: Sequence[Payload]) -> list[Any]:
-    """The column of some payloads."""
+    """Encode `payloads` as a column."""
     if len(payloads) == 1 and type(payloads[0]) in {str, bytes}:
         return [len(payloads[0]) or [0], payloads[0]]
     kinds = set(map(type, payloads))
@@ -375,8 +416,9 @@ def pack_payloads(payloads: Sequence[Payload]) -> list[Any]:
 
 
 def unpack_payloads(column: Any, count: int) -> list[Payload]:
-    """The `count` payloads of an untrusted column, each still to be validated by its type;
-    `CrdtError` when the column is malformed.
+    """Decode an untrusted column of `count` payloads. Raises `CrdtError` if it is malformed.
+
+    The CRDT type must still validate each payload.
     """
     require(type(column) is list and len(column) <= 2)
     if not column:
@@ -394,15 +436,15 @@ def unpack_payloads(column: Any, count: int) -> list[Payload]:
 # Runs of dots.
 
 
-def runs(dots: Iterable[tuple[int, int]]) -> Iterator[int]:
-    """Sorted (index, counter) pairs as runs: index, low, length - 1, …"""
-    at = low = high = -1
+def encode_runs(dots: Iterable[tuple[int, int]]) -> Iterator[int]:
+    """Encode sorted (index, counter) pairs as a flat series of (index, low, length - 1) runs."""
+    run_index = low = high = -1
     for index, counter in dots:
-        if index == at and counter == high + 1:
+        if index == run_index and counter == high + 1:
             high = counter
             continue
-        if at >= 0:
-            yield from (at, low, high - low)
-        at, low, high = index, counter, counter
-    if at >= 0:
-        yield from (at, low, high - low)
+        if run_index >= 0:
+            yield from (run_index, low, high - low)
+        run_index, low, high = index, counter, counter
+    if run_index >= 0:
+        yield from (run_index, low, high - low)

@@ -1,13 +1,14 @@
-"""Causal contexts: the set of events that a replica has seen.
+"""Causal contexts, which record the updates that a replica has seen.
 
-Every local change of a replica is an *event*, named by a **dot**: `(replica, counter)`, where the
-counter of a replica starts at 1 and never skips. A causal context is a set of dots, stored as a
-version vector with exceptions: for each replica the counter up to which every event was seen, and
-the ranges beyond it that arrived early, sorted and disjoint. So a replica without gaps takes one
-number, and each gap one range more.
+Every update is identified by a **dot**, `(replica, counter)`. Each replica's counter starts at 1
+and never skips a number. A causal context is a set of dots, stored as a version vector with
+exceptions. For each replica it holds the counter up to which all dots have been seen, plus the
+sorted, disjoint ranges that arrived out of order. A replica without gaps costs one number, and each
+gap adds one range.
 
-Every boot of a node that writes is another replica, and nodes run for years. So contexts can stand
-on a common `Baseline`: then they hold, copy, compare and send only what is beyond it.
+Every restart of a node that writes creates a new replica, so contexts grow over the years. To keep
+them cheap, contexts can share a `Baseline`. They then store, copy, compare and send only the dots
+beyond the baseline.
 
 References: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018), section 7.2
 (causal contexts); Gonçalves et al., "DottedDB" (2017), server-wide clocks.
@@ -25,29 +26,27 @@ from types import MappingProxyType
 from .errors import OutOfRange
 
 Dot = tuple[str, int]
-"""The name of an event: (replica, counter), with counters from 1."""
+"""The unique ID of an update: (replica, counter). Counters start at 1."""
 
 MAX_COUNTER = 2**63 - 1
-"""The greatest counter of a dot. It fits a signed 64-bit integer, and counting never reaches it."""
+"""Maximum counter of a dot. Fits a signed 64-bit integer and is unreachable in practice."""
 
 Span = tuple[str, int, int]
-"""Consecutive events of one replica: (replica, first counter, last counter)."""
+"""Consecutive dots of one replica: (replica, first counter, last counter), both inclusive."""
 
 
 class Baseline:
-    """Events that many contexts have in common: for each replica the counter up to which they have
-    seen every event. It is never changed, and its `id` follows from its events.
-    """
+    """An immutable version vector that many contexts share. Its `id` is derived from its dots."""
 
-    __slots__ = ("events", "id", "mark", "vector")
+    __slots__ = ("checksum", "events", "id", "vector")
 
-    def __init__(self, vector: Mapping[str, int], mark: int) -> None:
+    def __init__(self, vector: Mapping[str, int], checksum: int) -> None:
         self.vector = vector
-        self.mark = mark
-        """The combined hash of its spans."""
-        self.id = mark.to_bytes(16, "big")[:BASELINE_ID_BYTES]
+        self.checksum = checksum
+        """The XOR of the hashes of all spans."""
+        self.id = checksum.to_bytes(16, "big")[:BASELINE_ID_BYTES]
         self.events = sum(vector.values())
-        """Their number."""
+        """The number of dots."""
 
 
 BASELINE_ID_BYTES = 8
@@ -56,29 +55,31 @@ NO_BASELINE = Baseline(MappingProxyType({}), 0)
 
 
 @lru_cache(4096)
-def _mark(replica: str, low: int, high: int) -> int:
-    """The hash of a span. Those of a context are combined by XOR: each can be taken out again."""
+def _span_hash(replica: str, low: int, high: int) -> int:
+    """Hash a span. A context combines span hashes with XOR, so that spans can be removed again."""
     text = f"{low} {high} {replica}".encode()
     return int.from_bytes(blake2b(text, digest_size=16).digest(), "big")
 
 
 class CausalContext:
-    """A set of dots. To find a dot takes one look-up and one comparison where there are no gaps."""
+    """A set of dots. Without gaps, a membership test costs one lookup and one comparison."""
 
     __slots__ = ("_baseline", "_early", "_vector")
 
     def __init__(self, spans: Iterable[Span] = (), baseline: Baseline = NO_BASELINE) -> None:
-        """The dots of `baseline`, and these."""
+        """Create a context that contains the dots of `baseline` and `spans`."""
         self._baseline = baseline
         self._vector: dict[str, int] = {}
-        """The replicas of which every event up to this one was seen. One that is missing here is at
-        the counter that it has in the baseline, and none is below it."""
+        """For each replica, the counter up to which all dots have been seen. A missing replica has
+        its counter from the baseline. No counter is lower than the baseline's.
+        """
         self._early: dict[str, list[tuple[int, int]]] = {}
+        """For each replica with gaps, the ranges that arrived out of order."""
         for replica, low, high in spans:
             self.add_span(replica, low, high)
 
     def seen(self, replica: str) -> int:
-        """The counter up to which every event of a replica is in the set."""
+        """Return the counter up to which all dots of `replica` are in the set."""
         seen = self._vector.get(replica)
         return self._baseline.vector.get(replica, 0) if seen is None else seen
 
@@ -101,36 +102,37 @@ class CausalContext:
             return [*self.spans()] == [*other.spans()]
         return self._vector == other._vector and self._early == other._early
 
-    __hash__ = None  # type: ignore[assignment]  # it is mutable
+    __hash__ = None  # type: ignore[assignment]  # mutable
 
     def __repr__(self) -> str:
         spans = ", ".join(f"{r}:{low}-{high}" for r, low, high in self.spans())
         return f"CausalContext({spans})"
 
     def last(self, replica: str) -> int:
-        """The greatest counter of `replica` in the set; 0 when it has none."""
+        """Return the highest counter of `replica` in the set, or 0 if the replica has no dots."""
         ranges = self._early.get(replica)
         return ranges[-1][1] if ranges else self.seen(replica)
 
     def advance(self, replica: str, events: int = 1) -> int:
-        """Add the next `events` dots of `replica` after its last; returns the counter of the first.
+        """Add `events` new dots after the last dot of `replica`, and return the first new counter.
 
-        `OutOfRange`, and no dot is added, when a counter would exceed `MAX_COUNTER`.
+        Raises:
+            OutOfRange: A counter would exceed `MAX_COUNTER`. No dots are added.
         """
         first = self.last(replica) + 1
         last = first + events - 1
         if last > MAX_COUNTER:
-            raise OutOfRange(f"no event of {replica!r} is left")
+            raise OutOfRange(f"replica {replica!r} has exhausted its dot counter")
         if events:
             self.add_span(replica, first, last)
         return first
 
     def add(self, dot: Dot) -> bool:
-        """Add a dot; True when it was new."""
+        """Add `dot`, and return whether it was new."""
         return self.add_span(dot[0], dot[1], dot[1])
 
     def add_span(self, replica: str, low: int, high: int) -> bool:
-        """Add the dots low..high of one replica; True when at least one was new."""
+        """Add `replica`'s dots from `low` to `high` inclusive, and return whether any was new."""
         seen = self.seen(replica)
         if high <= seen:
             return False
@@ -140,14 +142,16 @@ class CausalContext:
                 return False
             if ranges[0][0] > seen + 1:
                 return True
-            _, high = ranges.pop(0)  # no gap is left before it
+            # The gap before the first range has been filled, so fold the range into the vector.
+            _, high = ranges.pop(0)
             if not ranges:
                 del self._early[replica]
         self._vector[replica] = high
         return True
 
     def merge(self, other: CausalContext) -> bool:
-        """Add every dot of `other`; True when at least one was new."""
+        """Add all dots of `other`, and return whether any was new."""
+        # Adopt the larger baseline, so that its replicas do not have to be stored individually.
         if len(other._baseline.vector) > len(self._baseline.vector):
             if self.covers(other):
                 return False
@@ -163,7 +167,7 @@ class CausalContext:
         return changed
 
     def covers(self, other: CausalContext) -> bool:
-        """Whether every dot of `other` is in this set."""
+        """Return whether this set is a superset of `other`."""
         vector, early = self._vector, other._early
         for replica, seen in other._vector.items():
             if vector.get(replica, 0) < seen and not self.holds(replica, 1, seen):
@@ -179,28 +183,32 @@ class CausalContext:
         )
 
     def holds(self, replica: str, low: int, high: int) -> bool:
-        """Whether all dots low..high of one replica are in this set."""
+        """Return whether the set contains `replica`'s dots from `low` to `high` inclusive."""
         if high <= self.seen(replica):
             return True
         start, end = self._range_of(replica, high)
         return start <= low and high <= end
 
     def _range_of(self, replica: str, counter: int) -> tuple[int, int]:
-        """The range of consecutive dots around a dot; the empty (counter, counter - 1) when the dot
-        is not in this set.
+        """Return the range of consecutive dots that contains the given dot.
+
+        If the dot is not in the set, return the empty range `(counter, counter - 1)`.
         """
         seen = self.seen(replica)
         if counter <= seen:
             return 1, seen
         ranges = self._early.get(replica, ())
-        at = bisect_left(ranges, (counter + 1,)) - 1
-        return ranges[at] if at >= 0 and counter <= ranges[at][1] else (counter, counter - 1)
+        index = bisect_left(ranges, (counter + 1,)) - 1
+        return (
+            ranges[index] if index >= 0 and counter <= ranges[index][1] else (counter, counter - 1)
+        )
 
     def ahead_of(self, base: CausalContext) -> CausalContext:
-        """The canonical set X with the fewest ranges for which `base ∪ X == base ∪ self`.
+        """Return the canonical set X with the fewest ranges such that `base ∪ X == base ∪ self`.
 
-        X has the dots that `base` lacks, and also dots of `base` between them: so X is short even
-        where `base` has many gaps. It depends only on `base` and the union.
+        X contains the dots that are missing from `base`, and also the dots of `base` that lie
+        between them. This keeps X short even if `base` has many gaps. The result depends only on
+        `base` and on the union.
         """
         ahead = CausalContext()
         for replica, low, high in self._spans_beyond(base._baseline):
@@ -215,22 +223,23 @@ class CausalContext:
         return ahead
 
     def beyond(self, other: CausalContext) -> Iterator[Span]:
-        """The dots of this set that `other` lacks, as spans in order of replica and counter."""
+        """Yield the set difference `self - other` as spans, sorted by replica and counter."""
         for replica in self._replicas(other._baseline):
-            if replica not in self._early and replica not in other._early:  # nearly always
+            # Fast path: almost always, neither side has gaps.
+            if replica not in self._early and replica not in other._early:
                 known, seen = other.seen(replica), self.seen(replica)
                 if known < seen:
                     yield replica, known + 1, seen
                 continue
             theirs = other._ranges(replica)
             for low, high in self._ranges(replica):
-                at = bisect_left(theirs, (low,))
-                if at and theirs[at - 1][1] >= low:
-                    at -= 1
+                index = bisect_left(theirs, (low,))
+                if index and theirs[index - 1][1] >= low:
+                    index -= 1
                 rest = low
-                while at < len(theirs) and theirs[at][0] <= high:
-                    their_low, their_high = theirs[at]
-                    at += 1
+                while index < len(theirs) and theirs[index][0] <= high:
+                    their_low, their_high = theirs[index]
+                    index += 1
                     if rest < their_low:
                         yield replica, rest, their_low - 1
                     rest = max(rest, their_high + 1)
@@ -238,8 +247,9 @@ class CausalContext:
                     yield replica, rest, high
 
     def common(self, other: CausalContext) -> CausalContext:
-        """The intersection of both sets."""
-        if self.covers(other):  # nearly always, and so the result stands on a baseline
+        """Return the intersection of this set and `other`."""
+        # One set usually contains the other, and copying the smaller set preserves its baseline.
+        if self.covers(other):
             return other.copy()
         if other.covers(self):
             return self.copy()
@@ -250,17 +260,17 @@ class CausalContext:
         return CausalContext(self.beyond(CausalContext(self.beyond(other))))
 
     def above(self) -> CausalContext:
-        """A copy without the replicas of which this has no more than the baseline."""
+        """Return a copy without the baseline, omitting replicas that have no dots beyond it."""
         if self._baseline is NO_BASELINE:
             return self.copy()
         return CausalContext(self._spans_beyond(self._baseline))
 
     def spans(self) -> Iterator[Span]:
-        """The set as ranges, in order of replica and counter."""
+        """Return an iterator over the set's spans, sorted by replica and counter."""
         return self._spans_beyond(NO_BASELINE)
 
     def _spans_beyond(self, baseline: Baseline) -> Iterator[Span]:
-        """The ranges that, with `baseline`, make this set, if that has all of it."""
+        """Return the spans that extend `baseline` to this set, which must cover `baseline`."""
         if not self._early and self._baseline is NO_BASELINE:
             vector = self._vector
             return ((replica, 1, vector[replica]) for replica in sorted(vector))
@@ -276,34 +286,36 @@ class CausalContext:
 
     @property
     def baseline(self) -> Baseline:
-        """The baseline on which this set stands."""
+        """The baseline that this set is stored relative to."""
         return self._baseline
 
     @property
     def width(self) -> int:
-        """The number of replicas of which this set may have more than its baseline."""
+        """The number of replicas stored in the vector in addition to the baseline."""
         return len(self._vector)
 
     @property
     def replicas(self) -> int:
-        """The number of replicas of which something was seen, but for those beyond a gap."""
+        """The number of replicas in the set, not counting replicas whose dots all follow a gap."""
         known = self._baseline.vector
         return len(known) + sum(replica not in known for replica in self._vector)
 
     def beyond_baseline(self) -> Iterator[Span]:
-        """The ranges that, with the baseline, make this set."""
+        """Return an iterator over the spans that extend the baseline to this set."""
         return self._spans_beyond(self._baseline)
 
     def as_baseline(self) -> Baseline:
-        """A baseline of this set, without what is beyond gaps."""
-        whole = self.copy()
-        whole._early = {}
-        mark = int.from_bytes(whole.fingerprint(), "big")
-        return Baseline({**self._baseline.vector, **self._vector}, mark)
+        """Return a new baseline with the dots of this set, except for dots that follow a gap."""
+        contiguous = self.copy()
+        contiguous._early = {}
+        checksum = int.from_bytes(contiguous.fingerprint(), "big")
+        return Baseline({**self._baseline.vector, **self._vector}, checksum)
 
     def stand_on(self, baseline: Baseline) -> bool:
-        """Stand on this baseline from now on; False, and nothing changes, when the set lacks some
-        of its events.
+        """Rebase this set onto `baseline`, without changing which dots it contains.
+
+        Returns:
+            False if the set does not cover `baseline`, in which case the set is left as it was.
         """
         known, before = baseline.vector, self._baseline.vector
         if not all(self.seen(replica) >= seen for replica, seen in _differing(known, before)):
@@ -317,39 +329,41 @@ class CausalContext:
         return True
 
     def fingerprint(self) -> bytes:
-        """A hash of the set: the same on whatever baseline it stands."""
-        known, mark = self._baseline.vector, self._baseline.mark
+        """Return a hash of the set that does not depend on its baseline."""
+        known, checksum = self._baseline.vector, self._baseline.checksum
         for replica, seen in self._vector.items():
             if (before := known.get(replica, 0)) != seen:
-                mark ^= _mark(replica, 1, seen) ^ (_mark(replica, 1, before) if before else 0)
+                checksum ^= _span_hash(replica, 1, seen) ^ (
+                    _span_hash(replica, 1, before) if before else 0
+                )
         for replica, ranges in self._early.items():
             for low, high in ranges:
-                mark ^= _mark(replica, low, high)
-        return mark.to_bytes(16, "big")
+                checksum ^= _span_hash(replica, low, high)
+        return checksum.to_bytes(16, "big")
 
     def copy(self) -> CausalContext:
-        """An independent copy."""
-        twin = CausalContext.__new__(CausalContext)
-        twin._baseline = self._baseline
-        twin._vector = self._vector.copy()
+        """Return an independent copy."""
+        clone = CausalContext.__new__(CausalContext)
+        clone._baseline = self._baseline
+        clone._vector = self._vector.copy()
         early = self._early
-        twin._early = {replica: [*early[replica]] for replica in early} if early else {}
-        return twin
+        clone._early = {replica: [*early[replica]] for replica in early} if early else {}
+        return clone
 
     def check(self) -> None:
-        """Assert that counters are positive, and ranges sorted, disjoint and not adjacent."""
-        assert all(seen > 0 for seen in self._vector.values()), f"nothing seen: {self._vector}"
+        """Assert that counters are positive, and ranges are sorted, disjoint and not adjacent."""
+        assert all(seen > 0 for seen in self._vector.values()), f"counter below 1: {self._vector}"
         known = self._baseline.vector
         assert all(seen >= known.get(replica, 0) for replica, seen in self._vector.items())
         for replica, ranges in self._early.items():
-            assert ranges, f"an empty range list for {replica!r}"
+            assert ranges, f"empty range list for {replica!r}"
             last = self.seen(replica)
             for low, high in ranges:
                 assert last + 2 <= low <= high, f"ranges of {replica!r} are out of order: {ranges}"
                 last = high
 
     def _replicas(self, baseline: Baseline) -> list[str]:
-        """The replicas of which this set may have more than `baseline`, in order."""
+        """Return the sorted names of the replicas that may have dots beyond `baseline`."""
         if self._baseline is not baseline:
             other = dict(_differing(self._baseline.vector, baseline.vector))
             return sorted({**other, **self._vector, **self._early})
@@ -362,12 +376,12 @@ class CausalContext:
 
 
 def _differing(vector: Mapping[str, int], other: Mapping[str, int]) -> Iterator[tuple[str, int]]:
-    """What a vector has otherwise than another. Baselines are long, and differ little."""
+    """Return the items of `vector` that differ in `other`. Baselines are long but differ little."""
     return filterfalse(other.items().__contains__, vector.items())
 
 
 def _insert(ranges: list[tuple[int, int]], low: int, high: int) -> bool:
-    """Add low..high to sorted, disjoint ranges; True when at least one counter was new."""
+    """Insert `low` to `high` into sorted, disjoint `ranges`. Return whether anything was new."""
     first = bisect_left(ranges, (low,))
     if first and ranges[first - 1][1] >= low - 1:
         first -= 1

@@ -1,4 +1,4 @@
-"""Finds the leaves that `erase` removes, and marks the point that all replicas have to reach."""
+"""Finds the leaves that `erase` removes, and writes the barrier that all replicas must reach."""
 
 from __future__ import annotations
 
@@ -20,47 +20,54 @@ def keys_of(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
         ValueError: `key` is combined with `prefix`, or the value `name` has no keys.
     """
     if key is not None and prefix:
-        raise ValueError("erase takes a key of one name, or a prefix of names")
+        raise ValueError("cannot erase by key and by name prefix at the same time")
     start = escape(encode_key(name)) if prefix else close(encode_key(name))
     if key is None:
         return list(store.keys(start))
     found: list[bytes] = []
     for kind in kinds(store.order, start):
-        whole = start + bytes([kind.KIND])
+        section_prefix = start + bytes([kind.KIND])
         if kind is ORSet:
-            found += [leaf] if store.shown(leaf := whole + element_to_key(key)) else []
+            found += [leaf] if store.shown(leaf := section_prefix + element_to_key(key)) else []
         elif kind is LWWMap:
-            found += [leaf] if store.shown(leaf := whole + encode_key(key)) else []
+            found += [leaf] if store.shown(leaf := section_prefix + encode_key(key)) else []
         elif kind is ORMap:
-            found += store.keys(whole + close(encode_key(key)))
+            found += store.keys(section_prefix + close(encode_key(key)))
         else:
             raise ValueError(f"{name!r} is a {kind.NAME}, which has no keys")
     return found
 
 
 def remove_counter_tombstones(store: Store, name: str, key: Any, *, prefix: bool) -> None:
-    """Remove the tombstones of erased counters, also in lanes that this replica does not own.
+    """Remove the tombstones of erased counters, including those in lanes owned by other replicas.
 
-    A tombstone has the name and the totals of its counter, and a lane without an owner would keep
-    it forever. Call this only when all members have seen the erasure.
+    A tombstone contains the name and totals of its counter, and a lane without an owner would
+    retain it forever. Call this only after all members have seen the erasure.
     """
     start = escape(encode_key(name)) if prefix else close(encode_key(name))
     if key is not None:
         if type(key) not in (str, bytes):
-            return  # only the elements of sets have other types
+            # Only set elements have other types, and sets contain no counters.
+            return
         start += bytes([ORMap.KIND]) + close(encode_key(key))
     for tombstones in [*store.lanes.tombstones.values()] if store.lanes is not None else ():
-        erased = [each for each in tombstones if each.startswith(start)]
+        # The tombstone of a later reset stays until it is stable: its owner may not have seen it.
+        erased = [
+            tombstone
+            for tombstone in tombstones
+            if tombstone.startswith(start)
+            and all(write[1:3] in store.stable for write in store.entries.get(tombstone, ()))
+        ]
         store.remove_tombstones(erased)
-        for each in erased:
-            del tombstones[each]
+        for tombstone in erased:
+            del tombstones[tombstone]
 
 
 def mark(store: Store) -> list[Any]:
-    """Make an update that removes nothing, and return its dot.
+    """Make a no-op update, and return its dot for use as a barrier.
 
-    A replica at which this dot is stable has seen everything that `store` had seen, including the
-    removals made by other replicas.
+    Once this dot is stable at a replica, the replica has seen everything that `store` had seen,
+    including removals made by other replicas.
     """
     store.change([], [section(b"", INTERNAL + "erased", EWFlag)])
     return [store.replica, store.context.last(store.replica)]

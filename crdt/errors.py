@@ -1,25 +1,27 @@
-"""The errors of replicated values. An operation that raises one has changed nothing."""
+"""Exceptions raised by replicated values. An operation that raises leaves the value unchanged."""
 
 from __future__ import annotations
 
 
 class CrdtError(Exception):
-    """A replicated value refuses an argument or received bytes: malformed, of another type, or
-    under a name that has another type.
+    """Base class for CRDT errors.
+
+    Raised when an argument or received data is malformed or has the wrong CRDT type, or when a name
+    is already in use with a different type.
     """
 
 
 class InsufficientRights(CrdtError):  # noqa: N818  # part of the public API
-    """A decrement or transfer exceeds the rights that this replica of a bounded counter has."""
+    """A decrement or transfer exceeds this replica's rights in a `BoundedCounter`."""
 
 
-class OverLimit(CrdtError, ValueError):  # noqa: N818  # beside InsufficientRights
-    """A write exceeds a limit that was set for this node, or the node is full."""
+class OverLimit(CrdtError, ValueError):  # noqa: N818  # part of the public API
+    """A write exceeds one of the node's configured limits, or the node is full."""
 
 
 class StoreFull(OverLimit):
-    """The node has no room for a write, which would be accepted otherwise."""
+    """An otherwise valid write was rejected because the node has no capacity left."""
 
 
-class OutOfRange(CrdtError, ValueError):  # noqa: N818  # beside InsufficientRights
-    """An amount, total, time stamp or event number is greater than the wire format carries."""
+class OutOfRange(CrdtError, ValueError):  # noqa: N818  # part of the public API
+    """An amount, total, timestamp or dot counter is too large for the wire format."""

@@ -1,20 +1,21 @@
-"""Writes with a time to live: when they end, and what becomes of them.
+"""Expiry of writes that have a time to live (TTL).
 
-Such a write carries the time of its end, so every replica drops it by itself, without an event. Its
-dot stays in the causal context, and so it cannot come back.
+Such a write carries its expiry time, so every replica drops it independently, without creating an
+update. Its dot stays in the causal context, so the write cannot be resurrected.
 
-A write ends in two steps, because clocks differ, and may be wrong:
+Because clocks can be skewed or wrong, a write expires in two phases:
 
-1. When the replica's clock has reached the end, no reader sees the write any more: its payload
-   becomes `Ended`. That has the same bytes, so others still get the whole write, and go by their
-   own clocks. If the clock goes back, the write is there again.
-2. When all replicas have seen the write, none needs it from here. Then a store drops it
-   (`Store.drop_ended`). A value that is used alone does so in `collect`.
+1. When the local clock reaches the expiry time, the write is hidden from readers by changing its
+   payload type to `Expired`. The encoding stays the same, so other replicas still receive the full
+   write and apply their own clocks. If the clock moves back, the write reappears.
+2. Once all replicas have seen the write, it no longer needs to be forwarded, and the store drops it
+   (`Store.drop_ended`). A standalone value drops it in `collect`.
 
-If the write went at the first step, a replica whose clock is ahead would pass on its event without
-it, and the receivers would take it for removed.
+If the write were dropped in the first phase, a replica with a fast clock would forward the dot
+without the write, and receivers would treat the write as removed.
 
-Ends are whole tenths of a second. So writes that end at about the same time do so together.
+Expiry times are rounded up to tenths of a second, so that writes with similar deadlines expire
+together.
 """
 
 from __future__ import annotations
@@ -26,40 +27,43 @@ from operator import itemgetter
 
 from .clock import HybridClock
 from .fragment import Entry, Payload
-from .values import DELETED, ENDING, Ended, Timed
+from .values import DELETED, ENDING, Expired, Timed
 
 TENTH = 100_000_000
-"""The unit of ends, in nanoseconds."""
+"""The unit of expiry times, a tenth of a second, in nanoseconds."""
 
 TTL_MAX = 10 * 366 * 24 * 3600
-"""The longest time to live, in seconds: ten years. What is longer is a mistake in the
-unit."""
+"""Maximum TTL in seconds: ten years. A larger value almost certainly uses the wrong unit."""
 
-BACK = 10 * TENTH
-"""How far a clock goes back at least before all hidden writes are looked at again."""
+MIN_CLOCK_REWIND_NS = 10 * TENTH
+"""How far the clock must move backward before hidden writes are checked again."""
 
-EVERY = 2**62
-"""More keys than there are."""
+NO_LIMIT = 2**62
+"""A limit higher than any possible number of keys."""
 
 
 def end_of(ttl: float, clock: HybridClock) -> int:
-    """The end of a write that lives for `ttl` seconds from now: never earlier, and up to a tenth of
-    a second later. `TypeError` or `ValueError` for what is not a time to live.
+    """Return the expiry time for a write that lives `ttl` seconds, rounded up to a `TENTH`.
+
+    Raises:
+        TypeError: `ttl` is not a number.
+        ValueError: `ttl` is not positive or exceeds `TTL_MAX`.
     """
     if type(ttl) not in (int, float):
-        raise TypeError(f"ttl is a number of seconds, not {type(ttl).__name__}")
-    if not 0 < ttl <= TTL_MAX:  # so NaN is refused too
-        raise ValueError(f"ttl is more than 0 and at most {TTL_MAX} seconds, not {ttl}")
+        raise TypeError(f"ttl must be a number of seconds, not {type(ttl).__name__}")
+    # This form of the comparison also rejects NaN.
+    if not 0 < ttl <= TTL_MAX:
+        raise ValueError(f"ttl must be more than 0 and at most {TTL_MAX} seconds, got {ttl}")
     return -((clock.time() + round(ttl * 10 * TENTH)) // -TENTH)
 
 
-def is_over(payload: Payload, clock: HybridClock) -> bool:
-    """Whether a write with this payload has ended by now."""
+def is_expired(payload: Payload, clock: HybridClock) -> bool:
+    """Return whether `payload` has expired according to `clock`."""
     return type(payload) in ENDING and payload.end * TENTH <= clock.present()
 
 
 def latest(entry: Entry, clock: HybridClock) -> Payload:
-    """The payload of the greatest write that has not ended; `DELETED` when there is none."""
+    """Return the value of the greatest unexpired write, or `DELETED` if there is no such write."""
     for _, _, _, payload in entry:
         if type(payload) not in ENDING:
             return payload
@@ -69,126 +73,136 @@ def latest(entry: Entry, clock: HybridClock) -> Payload:
 
 
 def lasting(entry: Entry) -> Entry:
-    """The writes without an end. Clocks differ, so hashes that are compared count only these."""
+    """Return the writes that have no TTL, or `entry` itself if no write has a TTL.
+
+    Digests cover only these writes, because replicas with skewed clocks would otherwise disagree.
+    """
     for write in entry:
         if type(write[3]) in ENDING:
             return tuple(write for write in entry if type(write[3]) not in ENDING)
     return entry
 
 
-class Ends:
-    """The ends of all writes in a kernel that have one.
+class ExpiryIndex:
+    """Tracks the expiry times of all expiring writes in a kernel.
 
-    A write that has ended is hidden by the next read that counts or sorts keys, or by a driver that
-    calls `hide` at the `next` end. A read of a single leaf looks at the clock (`latest`).
+    An expired write is hidden by the next read that uses the key index, or by a driver that calls
+    `hide` at the time given by `next`. Reads of a single leaf check the clock directly (see
+    `latest`).
     """
 
-    __slots__ = ("_clock", "_entries", "_hidden", "_latest", "_planned", "at", "hidden")
+    __slots__ = ("_clock", "_entries", "_expiry_heap", "_latest", "_on_change", "at", "hidden")
 
     def __init__(
         self,
         entries: MutableMapping[bytes, Entry],
         clock: HybridClock,
-        hidden: Callable[[bytes], None],
+        on_change: Callable[[bytes], None],
     ) -> None:
-        """`hidden` is called with each key of which readers see less from now on, or more again."""
+        """Index `entries`. `on_change` is called with each key whose writes hide or reappear."""
         self._entries = entries
         self._clock = clock
-        self._hidden = hidden
+        self._on_change = on_change
         self.at: dict[bytes, int] = {}
-        """The next end of each key that has one."""
-        self._planned: list[tuple[int, bytes]] = []
-        """A heap with every end and key in `at`, and some that were in it."""
+        """The next expiry time of each key with expiring writes."""
+        self._expiry_heap: list[tuple[int, bytes]] = []
+        """A heap of (expiry time, key) for everything in `at`. It may also contain stale items."""
         self.hidden: dict[bytes, None] = {}
-        """The keys with writes that are hidden, and some that had such."""
+        """The keys with hidden writes. It may also contain keys that no longer have any."""
         self._latest = 0
-        """The latest time by which writes were hidden."""
+        """The latest clock reading at which writes were hidden."""
 
-    def expect(self, key: bytes, end: int) -> None:
-        """The next write of this key ends then."""
+    def schedule(self, key: bytes, end: int) -> None:
+        """Schedule an expiry at `end` for the upcoming write to `key`."""
         if key not in self.at or end < self.at[key]:
-            self._plan(key, end)
+            self._reschedule(key, end)
 
-    def follow(self, leaves: Mapping[bytes, Entry], gone: Iterable[bytes]) -> None:
-        """These keys have these writes now, or none."""
+    def update(self, leaves: Mapping[bytes, Entry], removed_keys: Iterable[bytes]) -> None:
+        """Update the schedule after `leaves` were written and `removed_keys` were removed."""
         entries, at, now = self._entries, self.at, 0
         payloads = map(itemgetter(3), chain.from_iterable(leaves.values()))
         if not at and ENDING.isdisjoint(map(type, payloads)):
             return
-        for key in chain(leaves, gone):
+        for key in chain(leaves, removed_keys):
             for write in entries.get(key, ()):
                 if type(write[3]) in ENDING:
                     now = now or self._clock.present()
-                    self._plan(key, self._mark(key, now, hide=False))
+                    self._reschedule(key, self._classify(key, now, hide=False))
                     break
             else:
                 if key in at:
-                    self._plan(key, None)
+                    self._reschedule(key, None)
 
-    def hide(self, most: int = EVERY) -> None:
-        """Hide the writes whose end has passed, of at most that many keys; and show those again
-        whose end has not, if the clock has gone back.
+    def hide(self, max_keys: int = NO_LIMIT) -> None:
+        """Hide the expired writes of up to `max_keys` keys.
+
+        If the clock has moved backward, first reveal the writes that are no longer expired.
         """
         if not (self.at or self.hidden):
             return
         now = self._clock.present()
-        if now < self._latest - BACK:
-            self._show(now)
+        if now < self._latest - MIN_CLOCK_REWIND_NS:
+            self._reveal(now)
             self._latest = now
         self._latest = max(self._latest, now)
-        while self.at and most > 0 and (end := self.next) is not None and end <= now:
-            _, key = self._planned[0]
-            left = self._mark(key, now, hide=True)
-            self._hidden(key)
-            self._plan(key, left)  # last, so that an interrupted step is done again
-            most -= 1
+        while self.at and max_keys > 0 and (end := self.next) is not None and end <= now:
+            _, key = self._expiry_heap[0]
+            next_expiry = self._classify(key, now, hide=True)
+            self._on_change(key)
+            # Reschedule last, so that an interrupted iteration is repeated.
+            self._reschedule(key, next_expiry)
+            max_keys -= 1
 
-    def _show(self, now: int) -> None:
-        """Show what has not ended after all."""
+    def _reveal(self, now: int) -> None:
+        """Reveal the hidden writes that have not expired as of `now`."""
         for key in list(self.hidden):
-            left = self._mark(key, now, hide=True)
-            if left is not None:
-                self._hidden(key)
-            self._plan(key, left)
-            if all(type(write[3]) is not Ended for write in self._entries.get(key, ())):
+            next_expiry = self._classify(key, now, hide=True)
+            if next_expiry is not None:
+                self._on_change(key)
+            self._reschedule(key, next_expiry)
+            if all(type(write[3]) is not Expired for write in self._entries.get(key, ())):
                 self.hidden.pop(key, None)
 
-    def _mark(self, key: bytes, now: int, *, hide: bool) -> int | None:
-        """Mark the writes of a key by this replica's clock: a merge may have brought the marks of
-        another replica. Returns the next end, which has passed unless these are to be hidden.
+    def _classify(self, key: bytes, now: int, *, hide: bool) -> int | None:
+        """Classify the expiring writes of `key` by the local clock, and return the next expiry.
+
+        A merge may have brought in payloads that were classified by a different replica's clock.
+        Unless `hide` is true, no further writes are hidden, so the result may be in the past.
         """
         entries = self._entries
         entry = fresh = entries.get(key, ())
         ends: list[int] = []
-        for place, (stamp, replica, counter, payload) in enumerate(entry):
+        for index, (stamp, replica, counter, payload) in enumerate(entry):
             if type(payload) in ENDING:
-                over = payload.end * TENTH <= now
-                kind = Ended if over and (hide or type(payload) is Ended) else Timed
-                if kind is Ended:
+                has_expired = payload.end * TENTH <= now
+                kind = Expired if has_expired and (hide or type(payload) is Expired) else Timed
+                if kind is Expired:
                     self.hidden[key] = None
                 else:
                     ends.append(payload.end)
                 if kind is not type(payload):
                     write = stamp, replica, counter, kind(*payload)
-                    fresh = (*fresh[:place], write, *fresh[place + 1 :])
-        if fresh is not entry and entries.get(key) is entry:  # else a write has replaced it
+                    fresh = (*fresh[:index], write, *fresh[index + 1 :])
+        # Do not overwrite a write that a signal handler made in the meantime.
+        if fresh is not entry and entries.get(key) is entry:
             entries[key] = fresh
         return min(ends, default=None)
 
-    def _plan(self, key: bytes, end: int | None) -> None:
-        """Look at a key when this end comes, and not at the one that was planned before."""
+    def _reschedule(self, key: bytes, end: int | None) -> None:
+        """Replace the scheduled expiry of `key` with `end`, or cancel it if `end` is None."""
         if end is None:
             self.at.pop(key, None)
         elif end != self.at.get(key):
-            heappush(self._planned, (end, key))
+            heappush(self._expiry_heap, (end, key))
             self.at[key] = end
-            if len(self._planned) > 64 + 4 * len(self.at):
-                self._planned[:] = sorted((end, key) for key, end in self.at.items())
+            # Rebuild the heap when stale items dominate it.
+            if len(self._expiry_heap) > 64 + 4 * len(self.at):
+                self._expiry_heap[:] = sorted((end, key) for key, end in self.at.items())
 
     @property
     def next(self) -> int | None:
-        """The earliest end, in nanoseconds since 1970."""
-        planned, at = self._planned, self.at
-        while planned and at.get(planned[0][1]) != planned[0][0]:
-            heappop(planned)
-        return planned[0][0] * TENTH if planned else None
+        """The earliest expiry time in nanoseconds since 1970, or None if nothing is scheduled."""
+        heap, at = self._expiry_heap, self.at
+        while heap and at.get(heap[0][1]) != heap[0][0]:
+            heappop(heap)
+        return heap[0][0] * TENTH if heap else None

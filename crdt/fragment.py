@@ -1,8 +1,9 @@
-"""Fragments: parts of a state, or all of it, as replicas exchange them.
+"""Fragments: the partial or full states that replicas exchange.
 
-A fragment can be joined at any time, in any order, any number of times. For each of its keys it has
-everything that its author knew: the live writes, and the causal context, which is the set of dots
-seen for that key. A dot in the context without a live write is dead: overwritten or removed.
+Fragments can be joined at any time, in any order, and any number of times. For each of its keys, a
+fragment carries everything the sender knew about the key: the live writes and the causal context,
+which is the set of dots seen for the key. A dot that is in the context but has no live write is
+*dead*: its write was overwritten or removed.
 """
 
 from __future__ import annotations
@@ -18,74 +19,74 @@ from msgpack import ExtType
 from .context import CausalContext, Span
 
 Payload = Any
-"""The content of a write, whose meaning is the type's; plain data, and never changed in place."""
+"""The content of a write. The CRDT type defines its meaning. Never mutated in place."""
 
 Write = tuple[int, str, int, Payload]
-"""A write: (time stamp, replica, counter, payload), with its dot in the middle. The time stamp is 0
-in types without one. Writes are ordered by time stamp, then replica.
+"""(timestamp, replica, counter, payload), so `write[1:3]` is the dot. The timestamp is 0 in types
+that do not use timestamps. Writes are ordered by timestamp, then by replica.
 """
 
 NewWrite = tuple[bytes, Payload, int]
-"""A write that has no dot yet: (key, payload, time stamp)."""
+"""A write that has not been assigned a dot yet: (key, payload, timestamp)."""
 
 Entry = tuple[Write, ...]
-"""The live writes of one key, the greatest first: one, or several that were concurrent."""
+"""The live writes of one key, greatest first. Multiple writes were made concurrently."""
 
 NOTHING = CausalContext()
-"""The empty context, shared and never changed."""
+"""The shared empty context. Must not be mutated."""
 
 
 class Mark(NamedTuple):
-    """The part of a leaf that is not in its live writes; `kernel.py` has the literature's terms."""
+    """The per-key causal context of a leaf in a fragment. See `kernel.py` for the terminology."""
 
-    slots: tuple[Span, ...] = ()
-    """Dead dots of this key whose whole effect the fragment contains, so that the receiver may add
+    covered: tuple[Span, ...] = ()
+    """Dead dots of this key whose full effect is contained in the fragment. The receiver may add
     them to its context.
     """
     beyond: CausalContext = NOTHING
     """Dots seen for this key in addition to `Fragment.known`."""
 
 
-NO_MARK = Mark()
+NO_KEY_CONTEXT = Mark()
 
 
 class Fragment(NamedTuple):
-    """Leaves and their causal context. Its keys are those of `entries` and of `marks`."""
+    """A set of leaves with their causal context. Its keys are the keys of `entries` and `marks`."""
 
     entries: Mapping[bytes, Entry]
-    """The live writes by key; a key without any is in `marks` alone."""
+    """The live writes by key. A key without live writes appears only in `marks`."""
     known: CausalContext = NOTHING
-    """The dots seen for each key of the fragment; when `complete`, for every key there is. Never
-    changed.
+    """The dots seen for every key in the fragment or, if `complete`, for every possible key. Must
+    not be mutated.
     """
-    marks: Mapping[bytes, Mark] = {}  # never changed, so the default can be shared
+    marks: Mapping[bytes, Mark] = {}  # Never mutated, so the default can be shared.
     complete: bool = False
-    """Whether this is a whole state: then a key that is not in `entries` has no live write."""
+    """Whether this is a full state, in which a key absent from `entries` has no live writes."""
     batches: Sequence[Span] = ()
-    """The batches of which the receiver needs all events, here or from before: `batch.py`. One with
-    a single event stands for all events of its replica up to that.
+    """Batches that the receiver must have in full once it has joined this fragment; see `batch.py`.
+    A span of a single dot stands for all dots of its replica up to that dot.
     """
 
     def leaves(self) -> Iterator[tuple[bytes, Entry, Mark]]:
-        """Every key with its live writes and its mark."""
-        marks = self.marks
+        """Yield each key with its live writes and its per-key context."""
+        key_contexts = self.marks
         for key, entry in self.entries.items():
-            yield key, entry, marks.get(key, NO_MARK)
-        for key, mark in marks.items():
+            yield key, entry, key_contexts.get(key, NO_KEY_CONTEXT)
+        for key, key_context in key_contexts.items():
             if key not in self.entries:
-                yield key, (), mark
+                yield key, (), key_context
 
     def events(self) -> Iterator[tuple[bytes, list[Span]]]:
-        """Every key with the dots that the receiver may add to its context."""
-        for key, entry, mark in self.leaves():
-            yield key, closing(entry, mark)
+        """Yield each key with the dots that the receiver may add to its context."""
+        for key, entry, key_context in self.leaves():
+            yield key, covered_dots(entry, key_context)
 
 
-class Base:
-    """The causal context of a replica's recent local events, shared by all of them.
+class BaseContext:
+    """A snapshot of the causal context that consecutive local updates share.
 
-    Each event has seen `context` and all earlier events of its own replica. So a write copies no
-    context; a new `Base` is made only after a join.
+    Each update has seen `context` and all earlier updates of its own replica. A write therefore
+    does not need to copy the context. A new snapshot is needed only after a join.
     """
 
     __slots__ = ("context", "encoded", "replica")
@@ -93,88 +94,99 @@ class Base:
     def __init__(self, replica: str, context: CausalContext) -> None:
         self.replica = replica
         self.context = context
-        """Never changed."""
+        """Must not be mutated."""
         self.encoded: tuple[int, bytes, list[int], int] | None = None
-        """What the codec encoded of this context, kept for the deltas of further events."""
+        """The codec's cached encoding of this context, reused for the deltas of later updates."""
 
     def has(self, entry: Entry) -> bool:
-        """Whether an event that follows has seen all these writes by this context."""
+        """Return whether an update based on this context has seen all writes in `entry`."""
         return all(
             replica == self.replica or (replica, counter) in self.context
             for _, replica, counter, _ in entry
         )
 
 
-Event = tuple[Entry, int, Base, Entry]
-"""A local event, from which its delta is made: the live writes after it, its counter, the causal
-context before it, and the live writes that it replaced. These may be left out where the context has
-them; that of a node lacks what is in its baseline.
+LocalUpdate = tuple[Entry, int, BaseContext, Entry]
+"""What is needed to build the delta of a local update: the key's new live writes, the update's
+counter, the previous causal context, and the writes that the update replaced. The replaced writes
+may be omitted if the context contains them. On a node it may not, because the context excludes the
+baseline.
 """
 
 
-def closing(entry: Entry, mark: Mark) -> list[Span]:
-    """The dots that a receiver may add to its context after joining this leaf: those of the live
-    writes, because the leaf has everything known of its key, and `Mark.slots`.
+def covered_dots(entry: Entry, key_context: Mark) -> list[Span]:
+    """Return the dots that a receiver may add to its context after joining a leaf.
+
+    These are `Mark.covered` and the dots of the live writes. The latter qualify because a leaf
+    carries everything the sender knows about its key.
     """
     spans = [(replica, counter, counter) for _, replica, counter, _ in entry]
-    spans += mark.slots
+    spans += key_context.covered
     return spans
 
 
 def dots(entry: Entry) -> CausalContext:
-    """The dots of live writes."""
+    """Return the dots of the writes in `entry`."""
     return CausalContext((replica, counter, counter) for _, replica, counter, _ in entry)
 
 
-def maybe_dead(leaves: Mapping[bytes, Entry]) -> Iterator[bytes]:
-    """The keys whose latest write is no plain value, but a delete or the part of a counter. This
-    finds the few tombstones among many leaves in C.
+def possible_tombstones(leaves: Mapping[bytes, Entry]) -> Iterator[bytes]:
+    """Return the keys whose greatest write is not a plain value, such as a delete or counter part.
+
+    The loop runs in C, so it quickly finds the few tombstones among many leaves.
     """
     payloads = map(itemgetter(3), map(itemgetter(0), leaves.values()))
     return compress(leaves, map((ExtType, tuple).__contains__, map(type, payloads)))
 
 
-def append(spans: list[Span], event: Span) -> None:
-    """Add events that do not begin before the last of these spans."""
+def append_span(spans: list[Span], span: Span) -> None:
+    """Append `span` to `spans`, coalescing if possible. It must not start before the last span."""
     replica, first, last = spans[-1]
-    if replica == event[0] and last >= event[1] - 1:
-        if last < event[2]:
-            spans[-1] = replica, first, event[2]
+    if replica == span[0] and last >= span[1] - 1:
+        if last < span[2]:
+            spans[-1] = replica, first, span[2]
     else:
-        spans.append(event)
+        spans.append(span)
 
 
-def add(events: dict[bytes, list[Span]], key: bytes, spans: list[Span]) -> None:
-    """Add spans to those of a key; adding them again changes nothing."""
-    held = events.get(key)
-    if not held:
-        events[key] = [*spans]
-    elif len(spans) == 1 and held[-1][0] == spans[0][0] and held[-1][1] <= spans[0][1]:
-        # The usual case: a later event of the same replica. A program that writes to two keys in
-        # turn leaves gaps, so this must not take longer with each of them.
-        append(held, spans[0])
+def add_spans(spans_by_key: dict[bytes, list[Span]], key: bytes, spans: list[Span]) -> None:
+    """Add `spans` to the spans stored under `key`. This is idempotent."""
+    existing = spans_by_key.get(key)
+    if not existing:
+        spans_by_key[key] = [*spans]
+    elif len(spans) == 1 and existing[-1][0] == spans[0][0] and existing[-1][1] <= spans[0][1]:
+        # The common case is a later update by the same replica. Alternating writes to two keys
+        # leave a gap each time, so the cost must not grow with the number of gaps.
+        append_span(existing, spans[0])
     else:
-        events[key] = [*CausalContext((*held, *spans)).spans()]
+        spans_by_key[key] = [*CausalContext((*existing, *spans)).spans()]
 
 
 def is_seen(entry: Entry, known: CausalContext, ahead: CausalContext = NOTHING) -> bool:
-    """Whether the dots of live writes are all in one of two contexts."""
-    return all((name, at) in known or (name, at) in ahead for _, name, at, _ in entry)
+    """Return whether the dot of every write in `entry` is in `known` or in `ahead`."""
+    return all(
+        (replica, counter) in known or (replica, counter) in ahead
+        for _, replica, counter, _ in entry
+    )
 
 
 def join_entries(
     mine: Entry, seen: CausalContext, ahead: CausalContext, theirs: Entry, known: CausalContext
 ) -> Entry:
-    """The live writes of one key after a join: those that both sides have, and those of one side
-    that the other has not seen. This side has seen the dots in `seen` and in `ahead`, the other
-    those in `known`.
+    """Join two versions of a key's live writes.
+
+    A write survives if both sides have it, or if the side without it has not seen its dot. The
+    local side has seen `seen` and `ahead`; the remote side has seen `known`. Returns `mine` itself
+    if nothing changes.
     """
     if mine == theirs:
         return mine
-    shared = [write[1:3] for write in theirs]
-    held = [write[1:3] for write in mine]
-    kept = [w for w in mine if w[1:3] in shared or w[1:3] not in known]
-    fresh = [w for w in theirs if w[1:3] not in held and w[1:3] not in seen and w[1:3] not in ahead]
+    their_dots = [write[1:3] for write in theirs]
+    my_dots = [write[1:3] for write in mine]
+    kept = [w for w in mine if w[1:3] in their_dots or w[1:3] not in known]
+    fresh = [
+        w for w in theirs if w[1:3] not in my_dots and w[1:3] not in seen and w[1:3] not in ahead
+    ]
     if not fresh and len(kept) == len(mine):
         return mine
     if not kept and len(fresh) == len(theirs):
@@ -183,72 +195,78 @@ def join_entries(
 
 
 def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
-    """The join of several fragments in any order, none of which is a whole state.
+    """Join `fragments` into one. Their order does not matter, and none may be a full state.
 
-    A dot that one of them closes belongs to that key alone, so it counts as seen for all keys.
+    A dot covered by a fragment belongs to exactly one key, so it counts as seen for all keys.
     """
     entries: dict[bytes, Entry] = {}
-    events: dict[bytes, CausalContext] = {}
-    contexts: list[CausalContext] = []  # most keys share theirs
+    dots_by_key: dict[bytes, CausalContext] = {}
+    # Most keys share a context, so `known` maps each key to an index into this list.
+    contexts: list[CausalContext] = []
     known: dict[bytes, int] = {}
     for fragment in fragments:
         shared = len(contexts)
         contexts.append(fragment.known)
-        for key, entry, mark in fragment.leaves():
-            at, spans = shared, closing(entry, mark)
-            if mark.beyond:
-                at = len(contexts)
-                contexts.append(union(fragment.known, mark.beyond))
+        for key, entry, key_context in fragment.leaves():
+            index, spans = shared, covered_dots(entry, key_context)
+            if key_context.beyond:
+                index = len(contexts)
+                contexts.append(union(fragment.known, key_context.beyond))
             if key in known:
                 mine = contexts[known[key]]
-                entries[key] = join_entries(entries[key], mine, NOTHING, entry, contexts[at])
-                contexts.append(union(mine, contexts[at]))
-                at = len(contexts) - 1
+                entries[key] = join_entries(entries[key], mine, NOTHING, entry, contexts[index])
+                contexts.append(union(mine, contexts[index]))
+                index = len(contexts) - 1
             else:
                 entries[key] = entry
-            known[key] = at
-            seen = events.setdefault(key, CausalContext())
+            known[key] = index
+            seen = dots_by_key.setdefault(key, CausalContext())
             for span in spans:
                 seen.add_span(*span)
-    # The canonical form has the common context once, and for each key only the dots beyond it.
-    closed = union(*events.values())
-    wide = {at: union(contexts[at], closed) for at in sorted(set(known.values()))}
-    common = next(iter(wide.values()), NOTHING)
-    for context in wide.values():
+    # The canonical form stores the common context once, and for each key only the dots beyond it.
+    all_covered = union(*dots_by_key.values())
+    widened = {index: union(contexts[index], all_covered) for index in sorted(set(known.values()))}
+    common = next(iter(widened.values()), NOTHING)
+    for context in widened.values():
         if context != common:
             common = common.common(context)
-    rest = {at: context.ahead_of(common) for at, context in wide.items()}
-    marks: dict[bytes, Mark] = {}
+    rest = {index: context.ahead_of(common) for index, context in widened.items()}
+    key_contexts: dict[bytes, Mark] = {}
     for key, entry in entries.items():
         beyond = rest[known[key]]
-        slots = tuple(events[key].beyond(dots(entry)))
-        if slots or beyond or not entry:
-            marks[key] = Mark(slots, beyond)
-    return Fragment({key: entry for key, entry in entries.items() if entry}, common, marks)
+        covered = tuple(dots_by_key[key].beyond(dots(entry)))
+        if covered or beyond or not entry:
+            key_contexts[key] = Mark(covered, beyond)
+    return Fragment({key: entry for key, entry in entries.items() if entry}, common, key_contexts)
 
 
 def union(*contexts: CausalContext) -> CausalContext:
-    """The union of contexts, as a copy."""
+    """Return the union of `contexts` as a new context."""
     joined = contexts[0].copy() if contexts else CausalContext()
     for context in contexts[1:]:
         joined.merge(context)
     return joined
 
 
-def renamed(fragment: Fragment, section: bytes) -> Fragment:
-    """The same fragment with replica names that are unique to one section of the kernel. The order
-    of the names stays, because it decides between writes with equal time stamps.
+def with_scoped_replicas(fragment: Fragment, section: bytes) -> Fragment:
+    """Return `fragment` with its replica names made unique to one `section` of the kernel.
+
+    The order of the names is preserved, because it breaks ties between equal timestamps.
     """
-    tail = "\0" + blake2b(section, digest_size=6).hexdigest()
+    suffix = "\0" + blake2b(section, digest_size=6).hexdigest()
 
     def spans(context: CausalContext) -> CausalContext:
-        return CausalContext((replica + tail, low, high) for replica, low, high in context.spans())
+        return CausalContext(
+            (replica + suffix, low, high) for replica, low, high in context.spans()
+        )
 
     entries = {
         key: tuple(
-            (stamp, name + tail, counter, payload) for stamp, name, counter, payload in entry
+            (stamp, name + suffix, counter, payload) for stamp, name, counter, payload in entry
         )
         for key, entry in fragment.entries.items()
     }
-    marks = {key: Mark(beyond=spans(mark.beyond)) for key, mark in fragment.marks.items()}
-    return Fragment(entries, spans(fragment.known), marks, fragment.complete)
+    key_contexts = {
+        key: Mark(beyond=spans(key_context.beyond)) for key, key_context in fragment.marks.items()
+    }
+    return Fragment(entries, spans(fragment.known), key_contexts, fragment.complete)

@@ -1,7 +1,8 @@
-"""The values of a node, as programs get them.
+"""Hands out a node's values to the application, protected by the node's lock.
 
-All changes go through the node's `Door`. Where several threads may call, `Guarded` gives twins of
-the usual types, whose reads take turns, too; no change comes into one that looks at several places.
+All mutations go through the node's lock. If several threads may call the node, `Guarded` returns
+generated subclasses of the CRDT types whose reads take the lock too. A mutation then cannot
+interleave with a read that examines several leaves.
 """
 
 from __future__ import annotations
@@ -20,156 +21,164 @@ from .store import INTERNAL, Store
 
 T = TypeVar("T", bound=Replicated)
 
-ITEMS_AT_ONCE = 256
-"""The most items that an iterator takes in one turn: some tenths of a millisecond."""
+ITEMS_PER_SLICE = 256
+"""Maximum number of items an iterator fetches per lock acquisition. Takes under a millisecond."""
 
-OPENED_MAX = 1024
-"""The most opened values that are kept, so that they need not be opened again."""
+MAX_CACHED_VALUES = 1024
+"""Maximum number of opened values to cache."""
 
-ITERATORS = frozenset({"__iter__", "prefix", "range", "walk"})
-"""The methods that return an iterator over the live value."""
+ITERATOR_METHODS = frozenset({"__iter__", "prefix", "range", "walk"})
+"""Methods that return an iterator over the live value."""
 
-SPECIAL = frozenset(
+SPECIAL_READ_METHODS = frozenset(
     {"__bool__", "__contains__", "__eq__", "__getitem__", "__iter__", "__len__", "__repr__"}
 )
-"""The special methods that read. The others call a method that changes, which has its own way."""
+"""Special methods that only read. The remaining special methods call a mutator, which locks."""
 
-FIXED = frozenset({"clock", "replica"})
-"""The properties that are the same for as long as the value is in a store."""
+CONSTANT_PROPERTIES = frozenset({"clock", "replica"})
+"""Properties that never change while the value is in a store, and so need no lock."""
 
 
-LOOK_UPS = frozenset({"get", "__contains__", "__getitem__"})
-"""The methods that look at one leaf: no change can come between two looks."""
+SINGLE_LOOKUP_METHODS = frozenset({"get", "__contains__", "__getitem__"})
+"""Methods that read a single leaf, so that no mutation can interleave with them."""
 
 
 class Guarded:
-    """The opened values of one store after another, with one door."""
+    """Opens and caches a node's values. They share one lock and can move to a new store."""
 
     def __init__(self, door: Any) -> None:
-        """`door` is a `Door` that also has `shared` and `read`."""
+        """Use `door` as the lock. It must be a `Door` that also provides `shared` and `read`."""
         self.door = door
         self._opened: dict[tuple[str, type[Replicated]], Any] = {}
-        self._twins: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        self._made = 0
+        self._views: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self._view_count = 0
 
     def open(self, store: Store, name: str, kind: type[T]) -> T:
-        """The value called `name`, live. `CrdtError` when the name has another type."""
-        try:
-            known = self._opened.get((name, kind))
-        except TypeError:  # no name: the store says so
-            known = None
-        if known is not None and known._kernel is store and known.stands():
-            return known  # type: ignore[no-any-return]
-        return self.door.read(Guarded._open, self, (store, name, kind, known))  # type: ignore[no-any-return]
+        """Return a live view of the value called `name` in `store`.
 
-    def _open(self, store: Store, name: str, kind: type[T], known: Any) -> T:
-        """The same in a step: this looks at several places, and no change may come in between."""
-        if known is not None and known._kernel is store and known.stands_anew():
-            return known  # type: ignore[no-any-return]
+        Raises:
+            CrdtError: `name` has a different type, or is reserved for internal use.
+        """
+        try:
+            cached = self._opened.get((name, kind))
+        except TypeError:
+            # `name` is unhashable. Let the store raise the proper error.
+            cached = None
+        if cached is not None and cached._kernel is store and cached.stands():
+            return cached  # type: ignore[no-any-return]
+        return self.door.read(Guarded._open, self, (store, name, kind, cached))  # type: ignore[no-any-return]
+
+    def _open(self, store: Store, name: str, kind: type[T], cached: Any) -> T:
+        """Perform `open` on the slow path, which reads several leaves and so needs the lock."""
+        if cached is not None and cached._kernel is store and cached.stands_anew():
+            return cached  # type: ignore[no-any-return]
         if type(name) is str and name.startswith(INTERNAL):
-            raise CrdtError(f"names that begin with {INTERNAL!r} are the node's own")
+            raise CrdtError(f"names that start with {INTERNAL!r} are reserved for internal use")
         opened = store.open(name, kind)
         opened._door = self.door
-        twin = self.twin(opened) if self.door.shared else opened  # whose type programs may ask
-        if len(self._opened) >= OPENED_MAX:
+        # Use a subclass only when necessary, because applications may check the exact type.
+        view = self.twin(opened) if self.door.shared else opened
+        if len(self._opened) >= MAX_CACHED_VALUES:
             self._opened.clear()
-        self._opened[name, kind] = twin
-        return twin
+        self._opened[name, kind] = view
+        return view
 
     def twin(self, value: T) -> T:
-        """The same live value, whose calls take turns."""
-        made = _twin_of(type(value)).over(value._kernel, value._prefix, value._root)
-        made._guarded, made._door = self, self.door
-        self._made += 1
-        self._twins[self._made] = made
-        return made  # type: ignore[no-any-return]
+        """Return a thread-safe view of `value`, whose methods take the node's lock."""
+        view = _locked_subclass(type(value)).over(value._kernel, value._prefix, value._root)
+        view._guarded, view._door = self, self.door
+        self._view_count += 1
+        self._views[self._view_count] = view
+        return view  # type: ignore[no-any-return]
 
     def move(self, store: Store) -> None:
-        """Let all values that were handed out go on in another store, under their names."""
-        for twin in list(self._twins.values()):
-            twin._kernel = store
-            twin.forget()
+        """Rebind all thread-safe views handed out so far to the same names in `store`."""
+        for view in list(self._views.values()):
+            view._kernel = store
+            view.forget()
 
 
 @lru_cache
-def _twin_of(kind: type[Replicated]) -> Any:
-    """The class of a type whose calls take turns."""
+def _locked_subclass(kind: type[Replicated]) -> Any:
+    """Generate a subclass of `kind` whose read methods take the node's lock."""
     methods: dict[str, Any] = {}
     for name in dir(kind):
         member = next(vars(base)[name] for base in kind.__mro__ if name in vars(base))
-        if (name.startswith("_") and name not in SPECIAL) or hasattr(member, "answer"):
-            continue  # a change goes through the door by itself
-        if name in FIXED:
+        # Mutators, which have an `answer` attribute, take the lock themselves.
+        if (name.startswith("_") and name not in SPECIAL_READ_METHODS) or hasattr(member, "answer"):
+            continue
+        if name in CONSTANT_PROPERTIES:
             continue
         if isinstance(member, property) and member.fget is not None:
-            methods[name] = property(_in_turn(member.fget), doc=member.__doc__)
+            methods[name] = property(_locked(member.fget), doc=member.__doc__)
         elif isinstance(member, FunctionType) and member.__module__.startswith("coterie."):
-            methods[name] = _in_turn(member)
+            methods[name] = _locked(member)
 
     def fork(self: Any, replica: str, *, clock: Any = None) -> Any:
         return kind.over(self._kernel, self._prefix, self._root).fork(replica, clock=clock)
 
-    def open_within(self: Any, key: Any, inner: type[Replicated]) -> Any:
+    def open_nested(self: Any, key: Any, inner: type[Replicated]) -> Any:
         return self._guarded.twin(kind._open(self, key, inner))  # type: ignore[attr-defined]
 
-    methods["fork"] = _in_turn(wraps(kind.fork)(fork))
+    methods["fork"] = _locked(wraps(kind.fork)(fork))
     if hasattr(kind, "_open"):
-        methods["_open"] = open_within
-    for name in ("forget", "stands", "stands_anew"):  # they are for this module
+        methods["_open"] = open_nested
+    # Only this module calls these methods, and they do not need wrapping.
+    for name in ("forget", "stands", "stands_anew"):
         del methods[name]
     methods |= {"__slots__": ("__weakref__", "_door", "_guarded"), "__module__": kind.__module__}
     methods |= {"__hash__": None, "__doc__": kind.__doc__, "__qualname__": kind.__qualname__}
     return ABCMeta(kind.__name__, (kind,), methods)
 
 
-def _in_turn(method: Callable[..., Any]) -> Callable[..., Any]:
-    """The same method for several threads, into which no change comes."""
-    looks_once = method.__name__ in LOOK_UPS
+def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a read method so that other threads and mutations cannot interleave with it."""
+    is_single_lookup = method.__name__ in SINGLE_LOOKUP_METHODS
 
     @wraps(method)
-    def call(self: Any, *args: Any, **named: Any) -> Any:
-        # What `SharedDoor.read` does stands here again, because a call of it would take a fifth of
-        # the time of a read.
-        door = self._door
-        queued = door.busy and door.queue()
+    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        # This inlines `SharedDoor.read`, because calling it would cost a fifth of a read's time.
+        lock = self._door
+        queued = lock.busy and lock.queue()
         try:
-            with door.turn:
+            with lock.turn:
                 if queued:
-                    door.served()
-                if looks_once:
-                    return method(self, *args, **named)
+                    lock.served()
+                if is_single_lookup:
+                    return method(self, *args, **kwargs)
                 try:
-                    with door.step:
-                        return method(self, *args, **named)
+                    with lock.step:
+                        return method(self, *args, **kwargs)
                 finally:
-                    if door.waiting and not door.step._is_owned():
-                        door.catch_up()
+                    if lock.waiting and not lock.step._is_owned():
+                        lock.catch_up()
         finally:
-            if door.news:
-                door.let_know()
+            if lock.news:
+                lock.let_know()
 
-    return _in_slices(call)
+    return _sliced(call)
 
 
-def _in_slices(method: Callable[..., Any]) -> Callable[..., Any]:
-    """A method that returns an iterator takes some items at a time: the reader may be slow, and
-    others change the value in between.
+def _sliced(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap an iterator method so that it fetches a slice of items per lock acquisition.
+
+    The consumer may be slow, so other callers must be able to update the value between slices.
+    Methods that do not return an iterator are left as they are.
     """
-    if method.__name__ not in ITERATORS:
+    if method.__name__ not in ITERATOR_METHODS:
         return method
 
     @wraps(method)
-    def sliced(self: Any, *args: Any, **named: Any) -> Iterator[Any]:
-        items = method(self, *args, **named)
+    def sliced(self: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        items = method(self, *args, **kwargs)
         while True:
-            some = self._door.read(_slice, items)
-            yield from some
-            if len(some) < ITEMS_AT_ONCE:
+            chunk = self._door.read(_next_slice, items)
+            yield from chunk
+            if len(chunk) < ITEMS_PER_SLICE:
                 return
 
     return sliced
 
 
-def _slice(items: Iterator[Any]) -> list[Any]:
-    """Some of the items: the reader may be slow, and others have their turns in between."""
-    return list(islice(items, ITEMS_AT_ONCE))
+def _next_slice(items: Iterator[Any]) -> list[Any]:
+    return list(islice(items, ITEMS_PER_SLICE))

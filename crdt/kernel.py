@@ -1,41 +1,43 @@
-"""The state of one replica, and the one join that all types share.
+"""The dot kernel: the state of one replica, and the join that all CRDT types share.
 
-When one replica has a write that another lacks, either the other has not seen the write yet, or it
-has seen and removed it. A causal context tells which. The state is a map `key -> live writes` (a
-*leaf*: one element of a set, one entry of a map, one replica's part of a counter) with one causal
-context, and each write has a dot. Two replicas join leaf by leaf:
+If a write exists on one replica but not on another, the second replica either has not seen the
+write yet or has already removed it. The causal context distinguishes the two cases. The state is a
+map from keys to live writes, plus one causal context, and every write has a dot. A key with its
+writes is a *leaf*: one set element, one map entry, or one replica's part of a counter. Two replicas
+join leaf by leaf:
 
-* a write that both have stays;
-* a write that only one has stays if the other has not seen its dot;
-* otherwise the other has overwritten or removed it, and it goes.
+* A write that both sides have survives.
+* A write that only one side has survives if the other side has not seen its dot.
+* Otherwise the other side has overwritten or removed the write, and it is dropped.
 
-So a removal leaves only its dot in the context. The join never reads a payload, which is why it is
-associative; each type decides which of several concurrent writes a reader sees.
+A removal thus leaves nothing behind except its dot in the context. The join never inspects
+payloads, which is what makes it associative. Each type decides which of several concurrent writes a
+reader sees.
 
-**A dot enters the context only with its whole effect**: its leaf, and the death of the dots that it
-replaced. So a message has, for each of its keys, everything that its author has seen of that key.
-Of that, the receiver adds to its context only the dots that belong to the key, and keeps the rest
-for that leaf alone (`extra`) until its context has caught up. Without this rule, messages out of
-order lose or resurrect data (`docs/architecture.md`).
+**A dot enters the context only together with its full effect**, meaning its leaf and the removal of
+the writes it replaced. For each of its keys, a message therefore carries everything the sender has
+seen of the key. The receiver adds only the dots that belong to the key to its own context. It
+stores the remaining dots for that leaf alone, in `extra`, until its context catches up. Without
+this rule, reordered messages would lose or resurrect data (see `docs/architecture.md`).
 
-**A change is worked out first and then happens as a whole.** It concerns several tables: the live
-writes, the causal context, and in a store the log and the marks for sending and saving. If an
-exception came between two of them (Ctrl-C can raise one anywhere), they would contradict each
-other. So a kernel first works out a `Change` and touches nothing. Then it notes that as decided,
-and does its steps. Each step can be repeated. After an exception all of them are done again; if a
-second exception comes then, the next change of the value does them first.
+**Changes are atomic.** A change touches several tables: the live writes, the causal context and, in
+a store, the log and the unsent and unsaved dots. An exception between two of these steps would
+leave the tables inconsistent, and KeyboardInterrupt can be raised anywhere. The kernel therefore
+computes a `Change` without modifying anything, records the change as pending, and only then applies
+it. Every step is idempotent. After an exception all steps are repeated, and if the retry is
+interrupted too, the next change completes the pending change first.
 
-**Terms.** The literature calls this a causal δ-CRDT: a *dot store* with a *causal context*.
+**Terminology.** The literature calls this a causal δ-CRDT: a *dot store* with a *causal context*.
 
     entries           the dot store: the live writes by key
-    context           the causal context, of all keys
-    extra             a causal context of one key, where it is ahead of `context`; in a fragment
-                      that is `Mark.beyond`, made by `CausalContext.ahead_of`
-    Mark.slots        dots without a live write that enter the receiver's context with their key
-    closing()         all dots that do: `Mark.slots` and those of the live writes; they are *closed*
-    residue()         the tombstones; `collect()` is garbage collection at causal stability
+    context           the causal context shared by all keys
+    extra             the contexts of individual keys that are ahead of `context`; in a
+                      fragment this is `Mark.beyond`, computed by `CausalContext.ahead_of`
+    covered           dead dots that enter the receiver's context together with their key
+    covered_dots()    all dots that a leaf *covers*: its dead dots and its live dots
+    residue()         the tombstones; `collect()` drops them once they are causally stable
 
-References: Almeida, Shoker, Baquero (2018), causal δ-CRDTs; Bieniusa et al. (2012), optimised
+References: Almeida, Shoker, Baquero (2018), causal δ-CRDTs; Bieniusa et al. (2012), optimized
 OR-sets.
 """
 
@@ -46,23 +48,23 @@ from typing import Self
 
 from .clock import HybridClock
 from .context import NO_BASELINE, CausalContext, Dot, Span
-from .expiry import Ends
+from .expiry import ExpiryIndex
 from .fragment import (
-    NO_MARK,
+    NO_KEY_CONTEXT,
     NOTHING,
-    Base,
+    BaseContext,
     Entry,
-    Event,
     Fragment,
+    LocalUpdate,
     Mark,
     NewWrite,
     Payload,
-    closing,
+    covered_dots,
     dots,
     join_entries,
     join_fragments,
-    renamed,
     union,
+    with_scoped_replicas,
 )
 from .key_index import KeyOrder
 from .keys import after_prefix
@@ -71,51 +73,51 @@ from .paths import walk
 from .range_sync import Comparison
 from .schema import Kind
 
-_FAST_UNTIL = 2**62
-"""Up to this counter, which no replica reaches, a write need not ask whether the next exists."""
+_MAX_FAST_PATH_COUNTER = 2**62
+"""Below this counter, which no replica reaches in practice, writes skip the overflow check."""
 
-Single = tuple[bytes, Entry, int, Base]
-"""One local write, as a store notes it: its key, the live writes after it, its counter, and the
-context before it."""
+SingleWrite = tuple[bytes, Entry, int, BaseContext]
+"""A pending local write on a store's fast path: (key, new live writes, counter, base context)."""
 
 
 def check_replica(name: object) -> str:
-    """The name of a replica; `ValueError` unless it is a non-empty str that UTF-8 can encode."""
+    """Return `name` if it is a non-empty, UTF-8 encodable str. Raise `ValueError` otherwise."""
     if type(name) is not str or not name:
-        raise ValueError(f"a replica's name is a non-empty str, not {name!r}")
-    name.encode()  # a lone surrogate is a ValueError here, not later on the wire
+        raise ValueError(f"replica name must be a non-empty str, got {name!r}")
+    # Reject lone surrogates now, instead of failing when the name is sent.
+    name.encode()
     return name
 
 
 class Change:
-    """New contents for the tables of a kernel."""
+    """A planned update to the tables of a kernel, which is applied atomically."""
 
     first = 0
-    """The counter of the first local event; 0 for a join."""
+    """The counter of the first local update, or 0 for a join."""
     whole = False
-    """Whether the local events are a batch."""
+    """Whether the local updates form a batch."""
     batches: Sequence[Span] = ()
-    """In a store, the batches that are new with this change."""
-    base: Base | None = None
-    """What the next local event can take for the context before it; None after a join."""
-    comparison: Comparison | None = None
-    """In a store, how far a comparison has come with this change."""
+    """Store only: the batches that this change adds."""
+    base: BaseContext | None = None
+    """The base context that the next local update can reuse. None after a join."""
+    range_sync: Comparison | None = None
+    """Store only: the progress of the range sync after this change."""
     floor: CausalContext | None = None
-    """In a store, events that the log will never have."""
+    """Store only: dots that enter the context without log entries."""
 
     def __init__(self, context: CausalContext, last: int | None = None) -> None:
         self.context = context
         """The causal context after the change."""
         self.last = last
-        """The number of the replica's own events then; None if the context has it already."""
+        """The local replica's counter after the change, or None if `context` is up to date."""
         self.leaves: dict[bytes, Entry] = {}
         self.extra: dict[bytes, CausalContext] = {}
-        self.gone: list[bytes] = []
-        """The keys without a live write after the change."""
+        self.removed_keys: list[bytes] = []
+        """The keys that have no live writes after the change."""
         self.removals: dict[bytes, Entry] = {}
-        """In a store, the removals that stay beside the live writes."""
-        self.events: dict[bytes, list[Span]] = {}
-        """In a store, each key that changes, with its new events."""
+        """Store only: the removals to retain next to the live writes."""
+        self.new_dots: dict[bytes, list[Span]] = {}
+        """Store only: the changed keys, each with its new dots."""
 
 
 class Kernel:
@@ -128,35 +130,35 @@ class Kernel:
         self.context = CausalContext()
         self.entries: dict[bytes, Entry] = {}
         self.extra: dict[bytes, CausalContext] = {}
-        self.ends = Ends(self.entries, clock, self._hidden_by_time)
-        self.order = KeyOrder(self.shown, self.entries.keys, self._steps, self.ends.hide)
+        self.ends = ExpiryIndex(self.entries, clock, self._on_expiry_change)
+        self.order = KeyOrder(self.shown, self.entries.keys, self._path_steps, self.ends.hide)
         self.replica_of: Callable[[str], str] = lambda name: name
-        """The replica that users mean by a name: in a cluster, they know members."""
+        """Resolves a name to a replica. In a cluster, applications refer to members by name."""
         self.lanes: LaneWriter | None = None
         """In a cluster, the lane in which this replica increments counters."""
         self.joined = 0
-        """Changes with each join: only then do the leaves of other replicas grow."""
+        """Increases with every join. The leaves of other replicas can grow only through a join."""
         self._joins = 0
-        self._base: Base | None = None
+        self._base: BaseContext | None = None
         self._last = 0
-        """The number of this replica's events; it counts while there is a `_base`."""
-        self._unfinished: Change | Single | None = None
-        """The change that is decided and perhaps half done."""
+        """The local replica's latest counter. Valid only while `_base` is set."""
+        self._pending_change: Change | SingleWrite | None = None
+        """The change that is being applied, which may be only partly done."""
         self._plan: Change
-        """In a draft, what the join would change."""
+        """Draft only: the change that the join has computed so far."""
 
-    # Local events.
+    # Local updates.
 
-    def write(self, key: bytes, payload: Payload, stamp: int = 0) -> Event:
-        """A local write: a new event that replaces all live writes of `key`."""
+    def write(self, key: bytes, payload: Payload, stamp: int = 0) -> LocalUpdate:
+        """Write `payload` under a new dot, replacing all live writes of `key`."""
         base = self._base
-        if base is None or self._unfinished is not None or key in self.extra:
+        if base is None or self._pending_change is not None or key in self.extra:
             return self._write(key, payload, stamp)
         counter = self._last + 1
         entry, order = ((stamp, self.replica, counter, payload),), self.order
         try:
-            # Whatever line an exception comes at, the change is whole: an event alone is a removal
-            # of nothing.
+            # An exception at any line leaves a consistent state, because a dot without a write is
+            # equivalent to a removal of nothing.
             self.context._vector[self.replica] = self._last = counter
             self.entries[key] = entry
             if order.noted is not None:
@@ -166,31 +168,39 @@ class Kernel:
             raise
         return entry, counter, base, ()
 
-    def _write(self, key: bytes, payload: Payload, stamp: int) -> Event:
-        """The same for a kernel in any state."""
-        self._admit([(key, payload, stamp)])
+    def _write(self, key: bytes, payload: Payload, stamp: int) -> LocalUpdate:
+        """Perform `write` on the slow path, which works in any state of the kernel."""
+        self._check_writes([(key, payload, stamp)])
         self.settle()
         replaced = self.entries.get(key, ())
-        before = base = self._base or Base(self.replica, self.context.above())
+        before = base = self._base or BaseContext(self.replica, self.context.above())
         if ahead := self.ahead(key):
-            before = Base(self.replica, union(base.context, ahead))
-        change, counter, _ = self._next(1, base)
+            before = BaseContext(self.replica, union(base.context, ahead))
+        change, counter, _ = self._reserve_dots(1, base)
         change.leaves[key] = entry = ((stamp, self.replica, counter, payload),)
-        self._make(change)
+        self._commit(change)
         return entry, counter, before, replaced
 
     def change(
         self, writes: Sequence[NewWrite], removals: Sequence[bytes], *, whole: bool = False
     ) -> Fragment:
-        """Several local events at once: writes, each `(key, payload, stamp)`, and removals; no key
-        comes twice. Returns what others have to join. With `whole`, they are a batch: `batch.py`.
+        """Apply several local writes and removals atomically. Each key may appear only once.
 
-        `OutOfRange`, and nothing changes, when a counter would exceed `MAX_COUNTER`.
+        Args:
+            writes: The writes, as `(key, payload, timestamp)`.
+            removals: The keys to remove.
+            whole: Make the updates a batch, which other replicas also see atomically.
+
+        Returns:
+            The fragment that other replicas must join.
+
+        Raises:
+            OutOfRange: A counter would exceed `MAX_COUNTER`. Nothing is changed.
         """
-        self._admit(writes)
+        self._check_writes(writes)
         self.settle()
         replica = self.replica
-        change, first, known = self._next(len(writes) + len(removals), self._base)
+        change, first, known = self._reserve_dots(len(writes) + len(removals), self._base)
         written = change.leaves
         for counter, (key, payload, stamp) in enumerate(writes, first):
             written[key] = ((stamp, replica, counter, payload),)
@@ -201,98 +211,103 @@ class Kernel:
         removed: dict[bytes, Mark] = {}
         for counter, key in enumerate(removals, first + len(writes)):
             removed[key] = Mark(((replica, counter, counter),))
-        change.gone, change.whole = [*removed], whole
-        self._make(change)
+        change.removed_keys, change.whole = [*removed], whole
+        self._commit(change)
         fragment = Fragment(written, known, removed)
         if self.extra:
-            marks = {
-                key: Mark(mark.slots, self.ahead(key).ahead_of(self.context))
-                for key, _, mark in fragment.leaves()
+            key_contexts = {
+                key: Mark(key_context.covered, self.ahead(key).ahead_of(self.context))
+                for key, _, key_context in fragment.leaves()
             }
-            fragment = join_fragments((fragment._replace(marks=marks),))
+            fragment = join_fragments((fragment._replace(marks=key_contexts),))
         return fragment
 
     def removal(self, keys: Iterable[bytes]) -> tuple[list[NewWrite], list[bytes]]:
-        """The writes and removals by which nothing is left of these keys."""
+        """Return the writes and removals that `change` needs in order to clear `keys`."""
         writes: list[NewWrite] = []
         removals: list[bytes] = []
         for key in keys:
-            instead = self.schema.leaf_type(key).taken_back(self.entries[key])
-            if instead is None:
+            tombstone = self.schema.leaf_type(key).taken_back(self.entries[key])
+            if tombstone is None:
                 removals.append(key)
             else:
-                writes.append((key, instead, 0))
+                writes.append((key, tombstone, 0))
         return writes, removals
 
-    def _admit(self, writes: Sequence[NewWrite]) -> None:
-        """Raise an error when the owner refuses local changes. Only a store does."""
+    def _check_writes(self, writes: Sequence[NewWrite]) -> None:
+        """Raise if `writes` are not allowed. Only a store rejects writes."""
 
-    def _next(self, events: int, base: Base | None) -> tuple[Change, int, CausalContext]:
-        """A change with the next local events, the counter of the first of them, and the context
-        after them.
+    def _reserve_dots(
+        self, count: int, base: BaseContext | None
+    ) -> tuple[Change, int, CausalContext]:
+        """Start a change that consists of `count` new local updates.
+
+        Returns:
+            The change, the counter of its first update, and the context after its last update.
         """
         replica, known = self.replica, self.context.copy()
-        first = known.advance(replica, events)
+        first = known.advance(replica, count)
         last = known._vector.get(replica, 0)
         change = Change(self.context, last)
         change.first = first
-        if replica not in known._early and last < _FAST_UNTIL:
+        if replica not in known._early and last < _MAX_FAST_PATH_COUNTER:
             change.base = base
         else:
             change.context = known.copy()
         return change, first, known
 
-    # Changes happen as a whole.
+    # Atomic changes.
 
     def settle(self) -> None:
-        """Finish a change that exceptions have interrupted, if there is one."""
-        unfinished = self._unfinished
-        if unfinished is not None:
-            change = unfinished if isinstance(unfinished, Change) else self._as_change(*unfinished)
+        """Complete the pending change, if an exception interrupted it."""
+        pending = self._pending_change
+        if pending is not None:
+            change = pending if isinstance(pending, Change) else self._as_change(*pending)
             self._apply(change)
-            self._unfinished = None
-            self._tell(change)
+            self._pending_change = None
+            self._notify(change)
 
-    def _as_change(self, key: bytes, entry: Entry, counter: int, base: Base) -> Change:
-        """One write as a change."""
+    def _as_change(self, key: bytes, entry: Entry, counter: int, base: BaseContext) -> Change:
+        """Convert a pending fast-path write to a `Change`."""
         change = Change(self.context, counter)
         change.first, change.base, change.leaves = counter, base, {key: entry}
         return change
 
-    def _make(self, change: Change) -> None:
-        """Make a change happen, which was worked out in the state of now."""
+    def _commit(self, change: Change) -> None:
+        """Apply `change` atomically. It must have been computed from the current state."""
         try:
-            self._unfinished = change
+            self._pending_change = change
             self._apply(change)
-            self._tell(change)
-            self._unfinished = None
+            self._notify(change)
+            self._pending_change = None
         except BaseException:
             self.settle()
             raise
 
     def _apply(self, change: Change) -> None:
-        """The steps of a change; each can be repeated."""
-        leaves, gone, vector = change.leaves, change.gone, change.context._vector
-        self.order.change(self.entries, leaves, gone)
+        """Update the tables. Every step must be idempotent, because `settle` may repeat it."""
+        leaves, removed_keys, vector = change.leaves, change.removed_keys, change.context._vector
+        self.order.change(self.entries, leaves, removed_keys)
         self.extra.update(change.extra)
         if change.last:
             vector[self.replica] = change.last
-        elif change.last == 0:  # its first events were undone
+        elif change.last == 0:
+            # A rollback has undone this replica's very first updates.
             vector.pop(self.replica, None)
         self.context = change.context
         if self.ends.at or not change.first:
-            self.ends.follow(leaves, gone)
+            self.ends.update(leaves, removed_keys)
         if not change.first:
             self.joined += 1
         self._last, self._base = vector.get(self.replica, 0), change.base
 
-    def _tell(self, change: Change) -> None:
-        """Tell of a change that has happened. Only a store has listeners."""
+    def _notify(self, change: Change) -> None:
+        """Notify listeners that `change` has been applied. Only a store has listeners."""
 
-    # Joining fragments of other replicas.
+    # Joining fragments from other replicas.
 
     def join(self, fragment: Fragment) -> bool:
-        """Join a fragment; True when anything changed."""
+        """Join `fragment`, and return whether anything changed."""
         draft = self._draft()
         if not fragment.complete:
             changed = draft._join_leaves(fragment)
@@ -300,15 +315,18 @@ class Kernel:
             changed = draft._join_complete(fragment)
         else:
             changed = draft._adopt(fragment)
-        self._accept(draft)
+        self._commit_draft(draft)
         self._joins += 1
-        if self._joins >= len(self.extra):  # so that a join pays little for the scan
+        # Amortize the scan of `extra` over many joins.
+        if self._joins >= len(self.extra):
             self.prune()
         return changed
 
     def _draft(self) -> Self:
-        """A twin that shares its tables with this kernel, to work out a join: it has a context of
-        its own, and notes everything else in its `_plan`.
+        """Return a shallow copy of this kernel in which a join can be computed.
+
+        The draft shares the tables but has its own context. It records all other changes in `_plan`
+        instead of applying them.
         """
         self.settle()
         draft = object.__new__(type(self))
@@ -317,47 +335,49 @@ class Kernel:
         draft._plan = Change(draft.context)
         return draft
 
-    def _accept(self, draft: Self) -> None:
-        """Let happen what a draft has worked out."""
+    def _commit_draft(self, draft: Self) -> None:
+        """Apply the change that `draft` has computed."""
         draft._plan.context = draft.context
-        self._make(draft._plan)
+        self._commit(draft._plan)
 
-    def _closed(self, key: bytes, spans: list[Span]) -> None:
-        """In a draft: a key changes, and these dots of it enter the context; a store logs them."""
+    def _record_dots(self, key: bytes, spans: list[Span]) -> None:
+        """Record in a draft that `key` changed and covers `spans`. A store logs these dots."""
 
     def _join_leaves(self, fragment: Fragment) -> bool:
         changed = False
-        for key, entry, mark in fragment.leaves():
-            grown = self._join_leaf(key, entry, mark, fragment.known)
+        for key, entry, key_context in fragment.leaves():
+            grown = self._join_leaf(key, entry, key_context, fragment.known)
             add = self.context.add_span
-            fresh = [span for span in closing(entry, mark) if add(*span)]
+            fresh = [span for span in covered_dots(entry, key_context) if add(*span)]
             if grown or fresh:
-                self._closed(key, fresh)
+                self._record_dots(key, fresh)
                 changed = True
-        news = not self.context.covers(fragment.known)
-        known = fragment.known if news else NOTHING
-        for key, _, mark in fragment.leaves() if news or fragment.marks else ():
-            if self._learn(key, union(known, mark.beyond) if mark.beyond else known):
-                self._closed(key, [])
+        has_new_dots = not self.context.covers(fragment.known)
+        known = fragment.known if has_new_dots else NOTHING
+        for key, _, key_context in fragment.leaves() if has_new_dots or fragment.marks else ():
+            if self._learn(key, union(known, key_context.beyond) if key_context.beyond else known):
+                self._record_dots(key, [])
                 changed = True
         return changed
 
     def _join_complete(self, fragment: Fragment) -> bool:
         changed = False
-        entries, marks = fragment.entries, fragment.marks
+        entries, key_contexts = fragment.entries, fragment.marks
         for key in [key for key in self.entries if key not in entries]:
-            changed |= self._join_leaf(key, (), marks.get(key, NO_MARK), fragment.known)
+            changed |= self._join_leaf(
+                key, (), key_contexts.get(key, NO_KEY_CONTEXT), fragment.known
+            )
         for key, entry in entries.items():
             if self.entries.get(key) != entry:
-                mark = marks.get(key, NO_MARK)
-                changed |= self._join_leaf(key, entry, mark, fragment.known)
+                key_context = key_contexts.get(key, NO_KEY_CONTEXT)
+                changed |= self._join_leaf(key, entry, key_context, fragment.known)
         changed |= self.context.merge(fragment.known)
-        for key, mark in marks.items():
-            changed |= self._learn(key, mark.beyond)
+        for key, key_context in key_contexts.items():
+            changed |= self._learn(key, key_context.beyond)
         return changed
 
     def _adopt(self, fragment: Fragment) -> bool:
-        """Join a whole state into an empty one: take it over as it is."""
+        """Join a full state into an empty kernel by copying it."""
         plan, self.context = self._plan, fragment.known.copy()
         plan.leaves = dict(fragment.entries)
         for key, (_, ahead) in fragment.marks.items():
@@ -365,45 +385,46 @@ class Kernel:
                 plan.extra[key] = ahead
         return bool(self.context or plan.extra)
 
-    def _join_leaf(self, key: bytes, theirs: Entry, mark: Mark, known: CausalContext) -> bool:
-        """Join the live writes of one key; True when they changed."""
-        mine = self._held(key)
-        if mark.beyond:
-            known = union(known, mark.beyond)
+    def _join_leaf(
+        self, key: bytes, theirs: Entry, key_context: Mark, known: CausalContext
+    ) -> bool:
+        """Join the live writes of one key, and return whether they changed."""
+        mine = self._writes_of(key)
+        if key_context.beyond:
+            known = union(known, key_context.beyond)
         entry = join_entries(mine, self.context, self.ahead(key), theirs, known)
         if entry is mine or not (entry or mine):
             return False
-        self._hold(key, entry)
+        self._set_writes(key, entry)
         return True
 
-    def _held(self, key: bytes) -> Entry:
-        """The writes of a key as the join needs them; a store adds its removals."""
+    def _writes_of(self, key: bytes) -> Entry:
+        """Return the writes of `key` that take part in a join. A store includes its removals."""
         return self.entries.get(key, ())
 
-    def _hold(self, key: bytes, entry: Entry) -> None:
-        """In a draft: a key has these writes from now on."""
+    def _set_writes(self, key: bytes, entry: Entry) -> None:
+        """Record in a draft that `entry` replaces the writes of `key`."""
         if entry:
             self._plan.leaves[key] = entry
         else:
-            self._plan.gone.append(key)
+            self._plan.removed_keys.append(key)
 
     def _learn(self, key: bytes, known: CausalContext) -> bool:
-        """Keep a message's context of a key in `extra` where it is ahead of ours; True when the
-        message knew dots that are new here.
+        """Store `known` as extra context for `key` if it has new dots, and return whether it did.
 
-        The kept context may include dots of ours. Without them it would take one range for each gap
-        of our context, for each key, instead of one object that many keys share.
+        The stored context may overlap the kernel's context. Subtracting the overlap would cost one
+        range per gap for every key, whereas now many keys share a single object.
         """
         mine = self.extra.get(key)
         rest = known if mine is None else CausalContext(known.beyond(mine))
-        news = not self.context.covers(rest)
-        if news:
+        has_new_dots = not self.context.covers(rest)
+        if has_new_dots:
             wider = known if mine is None or known.covers(mine) else union(mine, known)
             self._plan.extra[key] = wider
-        return news
+        return has_new_dots
 
     def prune(self, keys: Iterable[bytes] | None = None) -> None:
-        """Drop the extra contexts with which the context has caught up: of these keys, or all."""
+        """Drop the extra contexts that the main context now covers, for `keys` or for all keys."""
         if keys is None:
             self._joins = 0
             keys = list(self.extra)
@@ -412,80 +433,87 @@ class Kernel:
             extra = self.extra.get(key)
             if extra is None:
                 continue
-            if extra is not latest:  # the keys of one message share theirs
+            # Keys from the same message share a context object, so test each object only once.
+            if extra is not latest:
                 latest, covered = extra, self.context.covers(extra)
             if covered:
-                self._forget(key)
+                self._drop_extra(key)
         if not self.extra:
-            self.extra = {}  # an emptied one keeps its memory
+            # A dict does not shrink when it is emptied, so replace it.
+            self.extra = {}
 
-    def _forget(self, key: bytes) -> None:
-        """Drop the extra context of a key."""
+    def _drop_extra(self, key: bytes) -> None:
         self.extra.pop(key, None)
 
     # Reading.
 
     def keys(self, prefix: bytes = b"") -> Iterator[bytes]:
-        """The visible keys that start with `prefix`, in order."""
+        """Return a sorted iterator over the visible keys that start with `prefix`."""
         return self.order.range(prefix, after_prefix(prefix))
 
     def count(self, prefix: bytes = b"") -> int:
-        """The number of visible keys that start with `prefix`, in logarithmic time."""
+        """Count the visible keys that start with `prefix`, in logarithmic time."""
         return self.order.count(prefix)
 
     def shown(self, key: bytes) -> bool:
-        """Whether a reader sees the leaf under this key."""
+        """Return whether the leaf at `key` is visible to readers."""
         entry = self.entries.get(key)
         return entry is not None and self.schema.leaf_type(key).visible(entry)
 
     def will_end(self, key: bytes, end: int) -> None:
-        """The next write of this key ends then. To be called before the write, so that an exception
-        between the two does no harm.
-        """
-        self.ends.expect(key, end)
+        """Announce that the next write to `key` expires at `end`.
 
-    def _hidden_by_time(self, key: bytes) -> None:
-        """A write of this key has ended, so a reader may see less."""
+        Call this before the write, so that an exception between the two calls is harmless.
+        """
+        self.ends.schedule(key, end)
+
+    def _on_expiry_change(self, key: bytes) -> None:
+        """Handle a change in the visibility of `key` that expiry has caused."""
         self.order.note(key)
 
-    def _steps(self, key: bytes) -> Iterator[tuple[int, int, int]]:
+    def _path_steps(self, key: bytes) -> Iterator[tuple[int, int, int]]:
         start = 0
         for step in walk(key, self.schema.INSIDE):
             yield start, step.end - 1, step.end
             start = step.end
 
     def ahead(self, key: bytes) -> CausalContext:
-        """The dots seen for one key in addition to the context."""
+        """Return the dots seen for `key` in addition to the main context."""
         return self.extra.get(key, NOTHING)
 
     def known(self, key: bytes) -> CausalContext:
-        """The causal context of one key, as a copy."""
+        """Return a copy of the full causal context of `key`."""
         return union(self.context, self.ahead(key))
 
     def state(self, prefix: bytes = b"") -> Fragment:
-        """The whole state of the keys under `prefix`, without the prefix. It shares this kernel's
-        data, so it is valid until the next change here.
+        """Return the full state of the keys under `prefix`, with the prefix removed.
 
-        A nested value that is exported alone gets new replica names. It has the context of the
-        whole kernel, so with the old names its context would cover the dots of sibling values, and
-        a join with one of these would take their writes for removed.
+        The result shares data with this kernel and is valid only until the next change.
+
+        A nested value that is exported on its own gets new replica names. It carries the context of
+        the entire kernel, which under the original names would cover the dots of sibling values. A
+        join with a sibling would then treat the sibling's writes as removed.
         """
-        cut = len(prefix)
+        prefix_length = len(prefix)
         entries = self.entries
         if prefix:
-            entries = {k[cut:]: entry for k, entry in entries.items() if k.startswith(prefix)}
-        marks = {}
+            entries = {
+                k[prefix_length:]: entry for k, entry in entries.items() if k.startswith(prefix)
+            }
+        key_contexts = {}
         for key, extra in self.extra.items():
             if key.startswith(prefix) and (ahead := extra.ahead_of(self.context)):
-                marks[key[cut:]] = Mark(beyond=ahead)
-        state = Fragment(entries, self.context, marks, complete=True)
-        return renamed(state, prefix) if prefix else state
+                key_contexts[key[prefix_length:]] = Mark(beyond=ahead)
+        state = Fragment(entries, self.context, key_contexts, complete=True)
+        return with_scoped_replicas(state, prefix) if prefix else state
 
     # Tombstones: invisible leaves that the join still needs.
 
     def residue(self, prefix: bytes = b"") -> list[bytes]:
-        """The keys of the tombstones: deleted entries, counters that were reset or deleted, and
-        keys with an extra context alone, whose removal arrived before earlier events.
+        """Return the keys of the tombstones under `prefix`.
+
+        Tombstones are deleted entries, counter parts that were reset or deleted, and keys that have
+        only an extra context because their removal arrived before earlier updates.
         """
         self.ends.hide()
         known = [
@@ -498,7 +526,7 @@ class Kernel:
         ]
 
     def collect(self, stable: CausalContext) -> int:
-        """Drop the tombstones whose dots are all in `stable`; returns their number."""
+        """Drop the tombstones whose dots are all in `stable`, and return how many were dropped."""
         self.settle()
         self.prune()
         dropped = [
@@ -507,28 +535,30 @@ class Kernel:
             if stable.covers(union(dots(self.entries.get(key, ())), self.ahead(key)))
         ]
         for key in dropped:
-            self._forget(key)
+            self._drop_extra(key)
             self.entries.pop(key, None)
             self.ends.hidden.pop(key, None)
         return len(dropped)
 
     def check(self) -> None:
-        """Assert the invariants: no leaf is empty, the context has every live dot, each dot lives
-        under one key, and contexts are canonical.
+        """Assert the kernel's invariants.
+
+        No leaf is empty, every live dot has been seen, each dot belongs to a single key, and all
+        contexts are canonical.
         """
         self.context.check()
-        holders: dict[Dot, bytes] = {}
+        key_by_dot: dict[Dot, bytes] = {}
         for key, entry in self.entries.items():
-            assert entry, f"an empty leaf at {key!r}"
+            assert entry, f"empty leaf at {key!r}"
             assert list(entry) == sorted(entry, reverse=True), f"writes out of order at {key!r}"
             for _, replica, counter, _ in entry:
                 dot = replica, counter
                 assert dot in self.context or dot in self.ahead(key), (
                     f"{dot} at {key!r} was never seen"
                 )
-                assert holders.setdefault(dot, key) == key, (
-                    f"{dot} lives at {holders[dot]!r} and at {key!r}"
+                assert key_by_dot.setdefault(dot, key) == key, (
+                    f"{dot} is live at both {key_by_dot[dot]!r} and {key!r}"
                 )
         for extra in self.extra.values():
             extra.check()
-            assert extra, "an empty extra context"
+            assert extra, "empty extra context"

@@ -1,8 +1,9 @@
-"""A sorted index of the visible keys, brought up to date when it is read.
+"""A lazily maintained sorted index of the visible keys.
 
-Keeping a key in order costs several times a write, and only ranges and counts need it. So a write
-just notes its key; the next range or count sorts in the noted keys, and the first one sorts all.
-With many keys that takes seconds, so `advance` does it ahead of the read, in steps.
+Keeping a key sorted costs several times as much as a write, and only range queries and counts need
+the order. A write therefore just marks its key as changed. The next range query or count inserts
+the changed keys, and the very first such read sorts all keys. With many keys this takes seconds, so
+`advance` can do the work incrementally ahead of the read.
 """
 
 from __future__ import annotations
@@ -19,36 +20,38 @@ from .keys import after_prefix, between
 
 V = TypeVar("V")
 
-REBUILD = 4
-"""The whole index is sorted again when more than one key in this many was noted. From there on that
-was measured to be cheaper than to insert them one by one.
+REBUILD_RATIO = 4
+"""The index is rebuilt from scratch if more than 1 in this many keys has changed. Measurements show
+that this is then cheaper than inserting the keys individually.
 """
 
 SORTED_AT_ONCE = 500
-"""The most keys that one `advance` sorts in, and that it leaves to the next read: milliseconds."""
+"""Maximum number of keys that `advance` inserts per call or leaves to the next read. Takes a few
+milliseconds.
+"""
 
-WALKED_AT_ONCE = 256
-"""The keys that a walk takes at a time."""
+WALK_PAGE_KEYS = 256
+"""Number of keys that `walk` fetches per page."""
 
 
-class Name:
-    """A node in the tree of names: the number of keys below it, and the next names, by type."""
+class NameNode:
+    """A node in the tree of names: the number of keys below it, and its children by type."""
 
-    __slots__ = ("below", "keys")
+    __slots__ = ("children", "keys")
 
     def __init__(self) -> None:
         self.keys = 0
-        self.below: dict[bytes, Names] = {}
+        self.children: dict[bytes, NameTree] = {}
 
 
-Names = dict[bytes, Name]
+NameTree = dict[bytes, NameNode]
 
 
 class Aggregate(Protocol):
-    """A result that is computed from the leaves under one prefix, such as the sum of a counter."""
+    """A result computed from the leaves under one prefix, such as the sum of a counter."""
 
     def update(self, key: bytes) -> None:
-        """Account for the current state of a leaf that may have changed."""
+        """Account for the current state of the leaf at `key`, which may have changed."""
 
     def __len__(self) -> int:
         """Return the number of leaves that contribute."""
@@ -58,96 +61,103 @@ A = TypeVar("A", bound=Aggregate)
 
 
 class Index:
-    """Keys in order."""
+    """The sorted keys, with their pending changes and the data derived from them."""
 
-    __slots__ = ("aggregates", "keys", "names", "noted", "prefix_lengths", "rest", "times_taken")
+    __slots__ = ("aggregates", "backlog", "checkouts", "keys", "names", "noted", "prefix_lengths")
 
     def __init__(self) -> None:
         self.keys: SortedList[bytes] = SortedList()
-        self.names: Names | None = None
-        """Made when it is asked for."""
-        self.rest: list[bytes] | None = None
-        """The keys that have still to be looked at; None for all."""
+        self.names: NameTree | None = None
+        """The tree of names, built on first use."""
+        self.backlog: list[bytes] | None = None
+        """The keys that still need to be processed. None means all keys."""
         self.noted: dict[bytes, None] = {}
-        """The keys that have changed since."""
-        self.times_taken = 0
-        """How often a reader has taken it to change it."""
+        """The keys that have changed since the index was last checked out."""
+        self.checkouts = 0
+        """How many times a reader has checked the index out to modify it."""
         self.aggregates: dict[bytes, Any] = {}
-        """The aggregates by prefix. They are brought up to date together with the keys."""
+        """The aggregates by prefix. They are updated together with the keys."""
         self.prefix_lengths: frozenset[int] = frozenset()
 
 
 class KeyOrder:
     """The visible keys, sorted on demand.
 
-    `shown(key)` tells whether a key is visible, `everything()` gives all keys. Keys may be paths:
-    `steps(key)` gives for each step the start and the end of its name, and the end of the step.
-    Before a read, `refresh()` notes the keys that time alone has made invisible.
+    **Concurrent readers.** Another thread or a signal handler may read while a reader is sorting. A
+    reader therefore checks the index out, by popping it from a list, before modifying it. A reader
+    that finds the list empty builds a new index, which receives all changes from then on. It is
+    thus harmless if an index is never returned.
 
-    **Several readers at once.** Another thread may read while one sorts, and so may a signal
-    handler. So a reader takes the index out of a list before it changes it. A reader that finds
-    none there makes a new one, which gets the notes from then on; so it does no harm if an index is
-    never put back.
+    Args:
+        is_visible: Returns whether a key is visible.
+        all_keys: Returns all keys, visible or not.
+        steps: Splits a key that is a path. For each step it yields three offsets: the start of the
+            name, the end of the name, and the end of the step.
+        refresh: Called before each read to report the keys that have expired.
     """
 
-    __slots__ = ("_everything", "_held", "_refresh", "_shown", "_steps", "noted")
+    __slots__ = ("_all_keys", "_index_slot", "_is_visible", "_refresh", "_steps", "noted")
 
     def __init__(
         self,
-        shown: Callable[[bytes], bool],
-        everything: Callable[[], Collection[bytes]],
+        is_visible: Callable[[bytes], bool],
+        all_keys: Callable[[], Collection[bytes]],
         steps: Callable[[bytes], Iterable[tuple[int, int, int]]],
         refresh: Callable[[], None] = lambda: None,
     ) -> None:
-        self._shown = shown
-        self._everything = everything
+        self._is_visible = is_visible
+        self._all_keys = all_keys
         self._steps = steps
         self._refresh = refresh
-        self._held: list[Index] = []
-        """The index, unless a reader has taken it out."""
+        self._index_slot: list[Index] = []
+        """Holds the index, and is empty while a reader has the index checked out."""
         self.noted: dict[bytes, None] | None = None
-        """Gets each key after it has changed, once there was a read."""
+        """Collects the changed keys. None until the first read."""
 
     def note(self, *keys: bytes) -> None:
-        """Note keys that have become visible or invisible."""
+        """Record that `keys` may have become visible or invisible."""
         if self.noted is not None:
             self.noted.update(dict.fromkeys(keys))
 
     def change(
-        self, table: dict[bytes, V], new: Mapping[bytes, V], gone: Collection[bytes]
+        self, table: dict[bytes, V], new: Mapping[bytes, V], removed_keys: Collection[bytes]
     ) -> None:
-        """Give the table of all keys new contents, and note these keys."""
+        """Write `new` to `table`, delete `removed_keys`, and mark all these keys as changed."""
         noted = self.noted
-        notes = [] if noted is None else [(noted, dict.fromkeys((*new, *gone)))]
+        notes = [] if noted is None else [(noted, dict.fromkeys((*new, *removed_keys)))]
         updates = starmap(dict.update, [*notes, (table, new)])
-        # One call, within which no signal handler runs: one that reads sees all of it or nothing.
-        deque(chain(updates, map(table.pop, gone, repeat(None))), maxlen=0)
+        # Do everything in a single C call, during which no signal handler can run. A handler that
+        # reads then sees either the whole change or none of it.
+        deque(chain(updates, map(table.pop, removed_keys, repeat(None))), maxlen=0)
         if noted is not self.noted:
-            self.note(*new, *gone)  # a reader has begun anew, perhaps before
+            # A reader started a new index in the meantime, possibly before the table was updated.
+            self.note(*new, *removed_keys)
 
     def forget(self) -> None:
-        """Drop the index, because any key may have changed; the next read sorts all keys."""
-        self._held = []
+        """Drop the index because any key may have changed. The next read rebuilds it."""
+        self._index_slot = []
 
     def advance(self) -> bool:
-        """Sort in `SORTED_AT_ONCE` keys, if the next read would sort more than that; whether it
-        did.
-        """
-        everything = self._everything()
-        held = self._held[-1:]
-        left = len(held[0].rest or ()) + len(held[0].noted) if held else len(everything)
-        if left <= SORTED_AT_ONCE:
+        """Insert `SORTED_AT_ONCE` keys if more than that are pending. Return whether it did."""
+        all_keys = self._all_keys()
+        available = self._index_slot[-1:]
+        pending = (
+            len(available[0].backlog or ()) + len(available[0].noted)
+            if available
+            else len(all_keys)
+        )
+        if pending <= SORTED_AT_ONCE:
             return False
-        index = self._take()
-        if index.rest is None:
-            index.rest = list(everything)
-        self._look_at(index, index.rest[-SORTED_AT_ONCE:])
-        del index.rest[-SORTED_AT_ONCE:]
-        self._held = [index]
+        index = self._check_out()
+        if index.backlog is None:
+            index.backlog = list(all_keys)
+        self._update_keys(index, index.backlog[-SORTED_AT_ONCE:])
+        del index.backlog[-SORTED_AT_ONCE:]
+        self._index_slot = [index]
         return True
 
     def count(self, prefix: bytes = b"") -> int:
-        """The number of keys that start with `prefix`, in logarithmic time."""
+        """Count the keys that start with `prefix`, in logarithmic time."""
         keys = self._current().keys
         if not prefix:
             return len(keys)
@@ -156,7 +166,7 @@ class KeyOrder:
         return int(above - keys.bisect_left(prefix))
 
     def names(self, prefix: bytes) -> int:
-        """The number of names directly after `prefix`, from a tally that is kept up to date."""
+        """Count the names directly under `prefix`, using an incrementally maintained tree."""
         index = self._current()
         keys = index.keys
         names = index.names
@@ -167,20 +177,20 @@ class KeyOrder:
             index.names = names
         for start, middle, end in self._steps(prefix):
             name = names.get(prefix[start:middle])
-            names = {} if name is None else name.below.get(prefix[middle:end], {})
+            names = {} if name is None else name.children.get(prefix[middle:end], {})
         return len(names)
 
     def aggregate(self, prefix: bytes, make: Callable[[], A], few: int) -> A | list[bytes]:
         """Return the aggregate of the keys under `prefix`, or the keys if there are at most `few`.
 
-        The first call builds the aggregate with `make`. Later calls cost only as much as has
-        changed.
+        The first call builds the aggregate with `make`. The cost of later calls is proportional to
+        the number of changes.
         """
         index = self._current()
         aggregate: A | None = index.aggregates.get(prefix)
         if aggregate is not None:
             return aggregate
-        times_taken, keys = index.times_taken, self.listed(prefix, after_prefix(prefix))
+        checkouts, keys = index.checkouts, self.listed(prefix, after_prefix(prefix))
         if len(keys) <= few:
             return keys
         aggregate = make()
@@ -190,92 +200,100 @@ class KeyOrder:
         try:
             index.aggregates[prefix] = aggregate
         finally:
-            if index.times_taken != times_taken:  # another reader has consumed changes meanwhile
+            # If another reader consumed changes in the meantime, the aggregate may be stale.
+            if index.checkouts != checkouts:
                 index.aggregates.pop(prefix, None)
         return aggregate
 
     def range(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
-        """The keys from `low` to before `high`, in order; to the end when that is None."""
+        """Iterate over the keys in `[low, high)`, in order. A `high` of None means unbounded."""
         keys = self._current().keys
         if not low and high is None:
-            return iter(list(keys))  # as a whole: a signal handler may change the index
+            # Copy the keys, because a signal handler may modify the index during the iteration.
+            return iter(list(keys))
         found: Iterator[bytes] = keys.irange(low, high, (True, False))
         return found
 
     def listed(self, low: bytes, high: bytes | None) -> list[bytes]:
-        """The same keys, also if a signal handler writes and reads meanwhile."""
+        """List the keys in `[low, high)`. Retries if a signal handler modifies the index."""
         while True:
             index = self._current()
-            times_taken = index.times_taken
+            checkouts = index.checkouts
             try:
                 keys = [*index.keys.irange(low, high, (True, False))]
-            except IndexError:  # some have gone on the way
+            except IndexError:
+                # Keys were removed during the iteration.
                 continue
-            if index.times_taken == times_taken:
+            if index.checkouts == checkouts:
                 return keys
 
     def walk(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
-        """The same keys, for a reader during whose work others write: of the keys that change
-        meanwhile, it may get some.
+        """Yield the keys in `[low, high)` page by page, tolerating writes between pages.
+
+        Keys that change during the iteration may or may not be included.
         """
-        while page := list(islice(self.range(low, high), WALKED_AT_ONCE)):
+        while page := list(islice(self.range(low, high), WALK_PAGE_KEYS)):
             yield from page
             low = page[-1] + b"\0"
 
     def first(self, low: bytes, prefix: bytes = b"") -> bytes | None:
-        """The first key from `low` on, if it starts with `prefix`."""
+        """Return the first key at or after `low` if it starts with `prefix`, and None otherwise."""
         key = next(self.range(low, None), None)
         return key if key is not None and key.startswith(prefix) else None
 
-    def bounds(self, size: int, most: int) -> list[bytes]:
-        """Short bounds that divide all keys into ranges of about `size`, or into `most` ranges if
-        these would be more.
+    def bounds(self, size: int, max_ranges: int) -> list[bytes]:
+        """Return short boundaries that split the keys into ranges of about `size` keys.
+
+        The ranges are enlarged if there would otherwise be more than `max_ranges` of them.
         """
         keys = self._current().keys
-        size = max(size, -(-len(keys) // most))
-        return [between(keys[at - 1], keys[at]) for at in range(size, len(keys), size)]
+        size = max(size, -(-len(keys) // max_ranges))
+        return [
+            between(keys[position - 1], keys[position]) for position in range(size, len(keys), size)
+        ]
 
     def _current(self) -> Index:
-        """The index, with the keys as they are now."""
-        everything = self._everything()
+        """Bring the index up to date and return it."""
+        all_keys = self._all_keys()
         self._refresh()
-        for index in self._held:
-            if index.noted is self.noted and not index.noted and not index.rest:
+        for index in self._index_slot:
+            if index.noted is self.noted and not index.noted and not index.backlog:
                 return index
-        index = self._take()
-        if index.rest is None or len(index.rest) * REBUILD > len(everything):
+        index = self._check_out()
+        if index.backlog is None or len(index.backlog) * REBUILD_RATIO > len(all_keys):
             index.names, index.aggregates, index.prefix_lengths = None, {}, frozenset()
-            index.keys = SortedList(filter(self._shown, list(everything)))
+            index.keys = SortedList(filter(self._is_visible, list(all_keys)))
         else:
-            self._look_at(index, index.rest)
-        index.rest = []
+            self._update_keys(index, index.backlog)
+        index.backlog = []
         if index.noted is self.noted:
-            self._held = [index]
-        elif self._held:  # a signal handler has changed and read something meanwhile
+            self._index_slot = [index]
+        elif self._index_slot:
+            # A signal handler wrote and read in the meantime, which created a newer index.
             return self._current()
         return index
 
-    def _take(self) -> Index:
-        """Take out the index, with the keys that have changed in its `rest`, or begin another."""
+    def _check_out(self) -> Index:
+        """Check out the index with its changed keys moved to `backlog`, or start a new index."""
         with suppress(IndexError):
-            index = self._held.pop()
-            if index.rest is not None and index.noted is self.noted:
-                index.times_taken += 1
+            index = self._index_slot.pop()
+            if index.backlog is not None and index.noted is self.noted:
+                index.checkouts += 1
                 while index.noted:
-                    index.rest.append(index.noted.popitem()[0])
+                    index.backlog.append(index.noted.popitem()[0])
                 return index
         index = Index()
         self.noted = index.noted
         return index
 
-    def _look_at(self, index: Index, changed: Iterable[bytes]) -> None:
+    def _update_keys(self, index: Index, changed: Iterable[bytes]) -> None:
         keys = index.keys
         for key in changed:
-            held, shown = key in keys, self._shown(key)
-            if held is not shown:
-                (keys.add if shown else keys.remove)(key)
+            is_indexed, is_visible = key in keys, self._is_visible(key)
+            if is_indexed is not is_visible:
+                (keys.add if is_visible else keys.remove)(key)
                 if index.names is not None:
-                    self._tally(index.names, key, 1 if shown else -1)
+                    self._tally(index.names, key, 1 if is_visible else -1)
             for length in index.prefix_lengths:
                 aggregate = index.aggregates.get(key[:length])
                 if aggregate is not None:
@@ -283,13 +301,14 @@ class KeyOrder:
                     if not aggregate:
                         index.aggregates.pop(key[:length], None)
 
-    def _tally(self, names: Names, key: bytes, change: int) -> None:
-        """Add `change` to the number of keys under each name of a path."""
+    def _tally(self, names: NameTree, key: bytes, change: int) -> None:
+        """Add `change` to the key count of every name along the path `key`."""
         for start, middle, end in self._steps(key):
-            called = key[start:middle]
-            name = names.setdefault(called, Name())
+            component = key[start:middle]
+            name = names.setdefault(component, NameNode())
             name.keys += change
             if not name.keys:
-                del names[called]  # with all names below it
+                # This also drops all names below this name.
+                del names[component]
                 return
-            names = name.below.setdefault(key[middle:end], {})
+            names = name.children.setdefault(key[middle:end], {})

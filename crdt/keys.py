@@ -1,9 +1,11 @@
-"""The order-preserving encoding of keys: a prefix or a range of keys is a slice of sorted bytes.
+"""An order-preserving key encoding, so that prefix and range queries are slices of sorted bytes.
 
-A key is `str` or `bytes`. Its encoding is one tag byte (1 for str, 2 for bytes) and its bytes:
-UTF-8 keeps the order of code points, and all strings come before all bytes. Within a path
-(`paths.py`) a component is *closed*: zero bytes are escaped as 00 FF, and 00 01 ends it. So no
-component is a prefix of another, and the order holds (as in the tuple encoding of FoundationDB).
+A key is a `str` or `bytes`. It is encoded as a tag byte (1 for str, 2 for bytes) followed by its
+content. UTF-8 preserves code point order, and all strings sort before all bytes.
+
+As a component of a path (see `paths.py`), a key is also escaped and terminated: a zero byte becomes
+00 FF, and 00 01 marks the end. As in FoundationDB's tuple encoding, this preserves the order and
+ensures that no component is a prefix of another.
 """
 
 from __future__ import annotations
@@ -11,35 +13,38 @@ from __future__ import annotations
 from .errors import CrdtError
 
 MAX_KEY_BYTES = 4096
-"""The greatest size of an encoded key: a few datagrams carry it."""
+"""Maximum size of an encoded key, chosen to fit in a few datagrams."""
 
 _STR, _BYTES = b"\x01", b"\x02"
 _ZERO, _ESCAPED, _END = b"\x00", b"\x00\xff", b"\x00\x01"
 
 
 def encode_key(key: str | bytes) -> bytes:
-    """The encoding of a key. `TypeError` for another type, `ValueError` for a key that is too long
-    or has a lone surrogate.
+    """Encode `key`.
+
+    Raises:
+        TypeError: `key` is neither str nor bytes.
+        ValueError: `key` is too long or contains a lone surrogate.
     """
     if isinstance(key, str):
         data = _STR + key.encode()
     elif isinstance(key, bytes):
         data = _BYTES + key
     else:
-        raise TypeError(f"a key {unfit(key)}")
+        raise TypeError(f"a key {unsupported_key_message(key)}")
     if len(data) > MAX_KEY_BYTES:
-        raise ValueError(f"a key of {len(data)} bytes is longer than {MAX_KEY_BYTES}")
+        raise ValueError(f"a key must not be longer than {MAX_KEY_BYTES} bytes, got {len(data)}")
     return data
 
 
-def unfit(key: object) -> str:
-    """Why a key of this type is refused, and what to use in its place."""
-    text = "key.isoformat()" if hasattr(key, "isoformat") else "str(key)"
-    return f"is str or bytes, not {type(key).__name__}; try: {text}"
+def unsupported_key_message(key: object) -> str:
+    """Return the end of an error message that rejects `key` and suggests a conversion."""
+    hint = "key.isoformat()" if hasattr(key, "isoformat") else "str(key)"
+    return f"must be str or bytes, not {type(key).__name__}; try: {hint}"
 
 
 def decode_key(data: bytes) -> str | bytes:
-    """The key of an untrusted encoding; `CrdtError` when it is malformed."""
+    """Decode an untrusted key. Raises `CrdtError` if it is malformed."""
     tag, body = data[:1], data[1:]
     if len(data) <= MAX_KEY_BYTES:
         if tag == _BYTES:
@@ -53,17 +58,21 @@ def decode_key(data: bytes) -> str | bytes:
 
 
 def escape(component: bytes) -> bytes:
-    """A component of a path without its end: the prefix of all components that begin so."""
+    """Escape a path component without terminating it, for use in a prefix search."""
     return component.replace(_ZERO, _ESCAPED)
 
 
 def close(component: bytes) -> bytes:
-    """A whole component of a path: escaped, and ended, so that the next one is told apart."""
+    """Escape and terminate a path component."""
     return escape(component) + _END
 
 
 def split(path: bytes, start: int = 0) -> tuple[bytes, int]:
-    """The component at `start`, and the offset after it; `CrdtError` when it is not closed."""
+    """Return the component at offset `start`, and the offset just past it.
+
+    Raises:
+        CrdtError: The component is not terminated.
+    """
     end = path.find(_ZERO, start)
     while path[end : end + 2] == _ESCAPED:
         end = path.find(_ZERO, end + 2)
@@ -73,18 +82,18 @@ def split(path: bytes, start: int = 0) -> tuple[bytes, int]:
 
 
 def after_prefix(prefix: bytes) -> bytes | None:
-    """The least key after all keys that start with `prefix`; None when no key can follow them."""
+    """Return the exclusive upper bound of the keys with `prefix`, or None if unbounded."""
     trimmed = prefix.rstrip(b"\xff")
     return trimmed[:-1] + bytes([trimmed[-1] + 1]) if trimmed else None
 
 
-def common_bytes(one: bytes, other: bytes) -> int:
-    """The length of the common prefix of two keys."""
-    size = min(len(one), len(other))
-    different = int.from_bytes(one[:size], "big") ^ int.from_bytes(other[:size], "big")
+def common_bytes(first: bytes, second: bytes) -> int:
+    """Return the length of the common prefix of two keys."""
+    size = min(len(first), len(second))
+    different = int.from_bytes(first[:size], "big") ^ int.from_bytes(second[:size], "big")
     return size - (different.bit_length() + 7) // 8
 
 
 def between(key: bytes, later: bytes) -> bytes:
-    """The shortest bytes that are greater than a key, and not greater than a later one."""
+    """Return the shortest byte string `bound` such that `key < bound <= later`."""
     return later[: common_bytes(key, later) + 1]

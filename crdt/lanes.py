@@ -1,13 +1,13 @@
-"""The keys of counter parts in a cluster.
+"""Names the counter parts that a cluster member writes.
 
-A *lane* is the exclusive right to write one part in every `PNCounter`. Each start of a node is a
-new replica, so parts that were named after replicas would pile up. A lane instead passes from one
-process to the next, which continues its totals. `coterie.gossip.replication.lanes` decides which
-process owns a lane.
+A *lane* is the exclusive right to write one part of every `PNCounter`. Every restart of a node
+creates a new replica, so parts named after replicas would accumulate without bound. A lane instead
+passes from one process to the next, and the new owner continues its totals.
+`coterie.gossip.replication.lanes` decides which process owns a lane.
 
-A part that was reset completely is never continued, because its owner may have collected it. The
-next increment starts a part under a key that was never used: `LANE/REPLICA.NUMBER`, or
-`LANE/NUMBER` in a lane that the replica created.
+A fully reset part is never continued, because its owner may have garbage-collected it. The next
+increment starts a part under a fresh key: `LANE/REPLICA.NUMBER`, or `LANE/NUMBER` if the replica
+created the lane.
 """
 
 from __future__ import annotations
@@ -21,20 +21,21 @@ class LaneWriter:
     def __init__(self, replica: str) -> None:
         self._replica = replica
         self.lane = replica
-        """The current lane. The replica owns it, and has seen all increments in it."""
+        """The current lane. The replica owns this lane and has seen all of its increments."""
         self.used = ""
-        """The latest lane in which the replica has incremented."""
+        """The lane of the replica's most recent increment."""
         self._parts = 0
         self.tombstones: dict[str, dict[bytes, None]] = {}
-        """By lane, the keys of the reset parts that all members have seen."""
+        """The keys of the reset parts that all members have seen, by lane."""
 
     def prefix(self) -> bytes:
-        """Return how the names of the parts in the current lane begin."""
+        """Return the prefix of all part names in the current lane."""
         return self.lane.encode() + SEPARATOR
 
     def new_part(self) -> bytes:
-        """Return a name for a part in the current lane that was never used."""
-        # Not the number of the update: a batch that is rolled back uses its numbers again.
+        """Return a fresh part name in the current lane."""
+        # The update's dot counter would not be unique here: a rolled-back batch reuses its
+        # counters.
         self._parts += 1
         author = "" if self.lane.startswith(self._replica) else f"{self._replica}."
         return self.prefix() + f"{author}{self._parts:x}".encode()

@@ -1,7 +1,8 @@
-"""Hashes of the leaves of a store, by which replicas compare them.
+"""Leaf hashes for comparing stores, and the merging of key ranges that differ.
 
-Leaves are hashed one by one, when they have changed, and their hashes are combined by XOR. A
-`Comparer` takes over what differs: `comparison.py` says why that is exact.
+Each leaf is hashed individually and lazily after it changes. The hash of a key range is the XOR of
+its leaves' hashes. `RangeMerger` merges the ranges that differ, and `range_sync.py` explains why
+the result is exact.
 """
 
 from __future__ import annotations
@@ -15,59 +16,65 @@ from sortedcontainers import SortedSet
 
 from .codec import pack_small
 from .context import MAX_COUNTER, CausalContext, Dot
-from .expiry import is_over, lasting
-from .fragment import NO_MARK, Entry, Fragment, Write, dots, is_seen, union
+from .expiry import is_expired, lasting
+from .fragment import NO_KEY_CONTEXT, Entry, Fragment, Write, dots, is_seen, union
 from .kernel import Kernel
 from .range_sync import Comparison, Range, RangeContext
 from .replicated import stamps
 from .values import ENDING, REMOVED, pack
 
 SIZE_BITS = 32
-SIZES = 2**SIZE_BITS - 1
+SIZE_MASK = 2**SIZE_BITS - 1
+"""A cached hash holds the encoded size of its leaf in the low `SIZE_BITS` bits."""
 
 HASH_BITS = 128
-"""The size of the hash of a leaf."""
+"""The size of a leaf hash."""
 
 
 FEW_HERE = 1024
-"""The most keys of a replica that knows little beside another one: a newcomer."""
+"""A replica with at most this many keys is treated as a newcomer in a range sync."""
 
 HASHED_AT_ONCE = 500
-"""The most leaves that one `advance` hashes: milliseconds."""
+"""Maximum number of leaves hashed by one `advance` call. Takes a few milliseconds."""
 
 
 class LeafHashes:
-    """The hashes of one store."""
+    """Maintains the leaf hashes of one store incrementally."""
 
     def __init__(
-        self, kernel: Kernel, removals: Mapping[bytes, Entry], work: Callable[[], None]
+        self, kernel: Kernel, removals: Mapping[bytes, Entry], on_export: Callable[[], None]
     ) -> None:
-        """`work` is called before another replica is told of something."""
+        """Track the leaves of `kernel`. `on_export` is called before hashes are read for a peer."""
         self._kernel = kernel
         self.removals = removals
-        self._work = work
+        self._on_export = on_export
         self.changed: dict[bytes, None] = {}
-        """The keys whose leaves have to be hashed."""
+        """The keys whose hashes are stale."""
         self.hidden: SortedSet[bytes] = SortedSet()
-        """The keys of leaves that no reader sees, and of which another replica has to be told."""
+        """The keys of invisible leaves that must still be sent in a range sync."""
         self._hashes: dict[bytes, int] = {}
-        self._joined = 0
+        self._combined = 0
         self._tag = _tag(0)
         self._ending: dict[bytes, int] = {}
-        """The sizes of the writes with an end, by key: they are not hashed."""
+        """The sizes of expiring writes by key. These writes count toward `size` but are not
+        hashed.
+        """
         self.size = 0
-        """About how many bytes all keys and values have, encoded."""
+        """The approximate encoded size of all keys and values, in bytes."""
 
     def combined(self) -> int:
-        """The hashes of all visible leaves, combined. It costs as much as changed since the last
-        call; with many leaves, `advance` does most of that before, in steps.
+        """Return the XOR of the hashes of all visible leaves.
+
+        The cost is proportional to the number of changes since the previous call. After many
+        changes, call `advance` first to do most of the work incrementally.
         """
         self.hash_leaves(len(self.changed))
-        return self._joined
+        return self._combined
 
     def tag(self) -> bytes:
-        """Two bytes that tell whether the visible leaves are equal; zeros until all are hashed, for
-        which each call does a step.
+        """Return a two-byte checksum of the visible leaves.
+
+        While many hashes are stale, each call hashes one slice and returns zeros.
         """
         if self.changed:
             if self.advance():
@@ -76,62 +83,60 @@ class LeafHashes:
         return self._tag
 
     def advance(self) -> bool:
-        """Hash `HASHED_AT_ONCE` leaves, if the next digest would hash more than that; whether it
-        did.
-        """
+        """Hash `HASHED_AT_ONCE` leaves if more than that are stale. Return whether it did."""
         if len(self.changed) <= HASHED_AT_ONCE:
             return False
         self.hash_leaves(HASHED_AT_ONCE)
         return True
 
     def prepare(self) -> bool:
-        """Hash and sort some leaves, if a comparison would have to do that with many at once;
-        whether it did.
-        """
+        """Do one slice of the hashing and sorting for a range sync. Return whether any was due."""
         hashed, ordered = self.advance(), self._kernel.order.advance()
         return hashed or ordered
 
     def measure(self) -> int:
-        """The `size`, with the latest changes, unless these are many."""
+        """Return `size` after hashing one slice of stale leaves. It may lag after many changes."""
         self.hash_leaves(HASHED_AT_ONCE)
         return self.size
 
     def hash_anew(self) -> None:
-        """Hash all leaves again, in steps, in case the memory has changed by itself."""
+        """Mark all hashes as stale, so that incremental rehashing detects memory corruption."""
         self.changed.update(dict.fromkeys((*self._kernel.entries, *self._hashes)))
 
-    def hash_leaves(self, number: int) -> None:
-        """Hash that many of the leaves that have changed."""
+    def hash_leaves(self, count: int) -> None:
+        """Rehash up to `count` changed leaves."""
         entries, leaf_type = self._kernel.entries, self._kernel.schema.leaf_type
         changed, hashes, has_hidden = self.changed, self._hashes, bool(self.hidden)
-        # From the end: a dict whose first keys are gone is slow to find the next one.
-        for _ in range(min(number, len(changed))):
+        # Work from the end, because a dict is slow to find its first key after many deletions.
+        for _ in range(min(count, len(changed))):
             key = next(reversed(changed))
-            held = entries.get(key, ())
-            entry = lasting(held)
-            if entry is not held or key in self._ending:
-                self._measure_ending(key, [write for write in held if type(write[3]) in ENDING])
-            shown = entry and leaf_type(key).visible(entry)
-            fresh = _leaf_hash(key, entry) if shown else 0
+            writes = entries.get(key, ())
+            entry = lasting(writes)
+            if entry is not writes or key in self._ending:
+                self._measure_expiring(key, [write for write in writes if type(write[3]) in ENDING])
+            is_visible = entry and leaf_type(key).visible(entry)
+            fresh = _leaf_hash(key, entry) if is_visible else 0
             if not fresh and self._is_hidden(key):
                 self.hidden.add(key)
                 has_hidden = True
             elif has_hidden:
                 self.hidden.discard(key)
             before = hashes.pop(key, 0)
-            self._joined ^= (before ^ fresh) >> SIZE_BITS
-            self.size += (fresh & SIZES) - (before & SIZES)
+            self._combined ^= (before ^ fresh) >> SIZE_BITS
+            self.size += (fresh & SIZE_MASK) - (before & SIZE_MASK)
             if fresh:
                 hashes[key] = fresh
             last, _ = changed.popitem()
-            if last is not key:  # it was noted meanwhile
+            if last is not key:
+                # A different key was marked as changed in the meantime, so put it back.
                 changed[last] = None
         if not changed:
-            changed.clear()  # an emptied one keeps its memory
-        self._tag = _tag(self._joined)
+            # A dict does not release its memory when it is emptied by `popitem`.
+            changed.clear()
+        self._tag = _tag(self._combined)
 
-    def _measure_ending(self, key: bytes, writes: Sequence[Write]) -> None:
-        """Count the writes of a key that have an end, until they are dropped."""
+    def _measure_expiring(self, key: bytes, writes: Sequence[Write]) -> None:
+        """Account for the size of `key`'s expiring `writes` until they are dropped."""
         size = len(pack([key, writes])) if writes else 0
         self.size += size - self._ending.pop(key, 0)
         if size:
@@ -142,107 +147,115 @@ class LeafHashes:
         return held and not self._kernel.shown(key)
 
     def range_keys(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
-        """The keys from `low` to before `high` of which something is known, in order."""
-        # First, because it hides expired keys. A key in neither list would count as deleted.
+        """Return the sorted keys in `[low, high)` that the store has any state for."""
+        # Read the index first, because doing so hides expired keys. A key that ended up in neither
+        # list would be treated as deleted.
         visible = self._kernel.order.range(low, high)
         self.hash_leaves(len(self.changed))
         return merge(visible, [*self.hidden.irange(low, high, (True, False))])
 
     def leaf_hashes(self, low: bytes, high: bytes | None) -> Iterator[tuple[bytes, int]]:
-        """The same keys, each with the hash of its live writes; 0 for none. It has `HASH_BITS`."""
-        self._work()
+        """Yield each of the `range_keys` with the hash of its live writes, or 0 if it has none."""
+        self._on_export()
         for key in self.range_keys(low, high):
             entry = self._kernel.entries.get(key, ())
             known = self._hashes.get(key) if lasting(entry) is entry else None
             yield key, known >> SIZE_BITS if known else _hash_of(key, entry)
 
-    def range_hashes(self, low: bytes, ends: Sequence[bytes], most: int) -> list[bytes]:
-        """The hashes of consecutive ranges, each up to before one of these ends; the last end may
-        be empty, for that of all keys. After `most` leaves it stops. The hash of a range that has
-        more than these by itself is empty.
+    def range_hashes(self, low: bytes, ends: Sequence[bytes], max_leaves: int) -> list[bytes]:
+        """Return the hashes of consecutive key ranges, the first of which starts at `low`.
+
+        Args:
+            low: The inclusive lower bound of the first range.
+            ends: The exclusive upper bound of each range. The last may be b"", meaning unbounded.
+            max_leaves: Stop after this many leaves, and return only the completed ranges. If the
+                first range alone exceeds the limit, its hash is b"".
         """
         hashes: list[bytes] = []
-        joined = 0
-        leaves = islice(self.leaf_hashes(low, ends[-1] or None), most + 1)
-        for number, (key, hashed) in enumerate(leaves):
+        combined = 0
+        leaves = islice(self.leaf_hashes(low, ends[-1] or None), max_leaves + 1)
+        for index, (key, hashed) in enumerate(leaves):
             while ends[len(hashes)] and key >= ends[len(hashes)]:
-                hashes.append(_short(joined))
-                joined = 0
-            if number == most:
+                hashes.append(_range_hash(combined))
+                combined = 0
+            if index == max_leaves:
                 return hashes or [b""]
-            joined ^= hashed
+            combined ^= hashed
         rest = len(ends) - len(hashes) - 1
-        return [*hashes, _short(joined), *(_short(0),) * rest]
+        return [*hashes, _range_hash(combined), *(_range_hash(0),) * rest]
 
     def forget(self, key: bytes) -> None:
-        """A leaf is gone. A member that is alone may never hash anything, so nothing is kept of one
-        that was never hashed.
+        """Stop tracking a deleted leaf if it was never hashed.
+
+        A member without peers may never hash anything, so `changed` would otherwise grow forever.
         """
         known = key in self._hashes or key in self._ending or key in self.hidden
         if not (known or self._is_hidden(key)):
             self.changed.pop(key, None)
 
     def is_told_by_hash(self, key: bytes) -> bool:
-        """Whether a replica with the same hash of a leaf need not be sent it."""
+        """Return whether a peer that has the same hash for `key` can skip receiving the leaf."""
         return key not in self.removals and key not in self._kernel.extra
 
 
-def _tag(joined: int) -> bytes:
-    return (1 + joined % 0xFFFF).to_bytes(2, "big")
+def _tag(combined: int) -> bytes:
+    return (1 + combined % 0xFFFF).to_bytes(2, "big")
 
 
-def _short(joined: int) -> bytes:
-    """The hash of a range, from the hashes of its leaves."""
-    return joined.to_bytes(HASH_BITS // 8, "big")[:8]
+def _range_hash(combined: int) -> bytes:
+    """Truncate the XOR of a range's leaf hashes to the 8 bytes that are sent."""
+    return combined.to_bytes(HASH_BITS // 8, "big")[:8]
 
 
 def _hash_of(key: bytes, entry: Entry) -> int:
-    """The hash of a leaf without its size; 0 where nothing is left of it."""
+    """Return the hash of a leaf without its size, or 0 if it has no live writes."""
     return _leaf_hash(key, entry) >> SIZE_BITS if entry else 0
 
 
 def _leaf_hash(key: bytes, entry: Entry) -> int:
-    """The hash of an encoded leaf, and in its last bits the size."""
-    data, hashed = pack_small((key, entry)), _NOTHING_HASHED.copy()
+    """Return the hash of the encoded leaf, with its size in the low `SIZE_BITS` bits."""
+    data, hashed = pack_small((key, entry)), _EMPTY_HASHER.copy()
     hashed.update(data)
     return int.from_bytes(hashed.digest()) << SIZE_BITS | len(data)
 
 
-_NOTHING_HASHED = blake2b(digest_size=HASH_BITS // 8)
+_EMPTY_HASHER = blake2b(digest_size=HASH_BITS // 8)
 
 
-class Comparer:
-    """The comparisons of one store, one after the other."""
+class RangeMerger:
+    """Merges the key ranges that a store receives in a range sync. Handles one sync at a time."""
 
     def __init__(self, kernel: Kernel, hashes: LeafHashes) -> None:
         self._kernel = kernel
         self._hashes = hashes
         self.progress: Comparison | None = None
-        """How far the one has come that is under way, or has to be made."""
-        self._open: dict[bytes, dict[Dot, None]] = {}
-        """The keys to look at when it ends, with their writes that go then."""
+        """The progress of the current or required range sync, or None if there is none."""
+        self._deferred_keys: dict[bytes, dict[Dot, None]] = {}
+        """The keys to revisit when the sync finishes, each with the writes to remove at that
+        point.
+        """
         self.here: SortedSet[bytes] | None = None
-        """The keys of which something was known here before a comparison brought it, where these
-        are few. Then nothing need be hashed or sorted for it."""
+        """On a newcomer, the few keys that it had state for before the sync delivered them. With
+        this set, the sync does not need to hash or sort the store.
+        """
         self.taken: list[Fragment] = []
-        """The ranges that were taken over as they were, until the store saves them."""
+        """The ranges that were adopted unchanged and that the store has not saved yet."""
         self.repaired = 0
-        """How many leaves differed from those of a replica that had seen the same events."""
+        """The number of leaves that differed from a replica with the same causal context."""
         self.compared = 0
-        """How many comparisons came to their end."""
+        """The number of completed range syncs."""
 
     def begin(self, *, repairs: bool = False) -> None:
-        """Begin to compare all keys with those of another replica; `repairs` when that one has seen
-        the same events.
-        """
-        self.progress, self._open, self.here = Comparison(repairs=repairs), {}, None
+        """Start a range sync. Set `repairs` if the contexts match but the leaves differ."""
+        self.progress, self._deferred_keys, self.here = Comparison(repairs=repairs), {}, None
         kernel, removals = self._kernel, self._hashes.removals
         if not repairs and len(kernel.entries) + len(kernel.extra) + len(removals) <= FEW_HERE:
             self.here = SortedSet((*kernel.entries, *kernel.extra, *removals))
-            kernel._base = None  # so that each write is noted there
+            # Disable the fast path of `Store.write`, which does not update `here`.
+            kernel._base = None
 
     def leaf_hashes(self, low: bytes, high: bytes | None) -> Iterator[tuple[bytes, int]]:
-        """The keys of which something is known here, each with its hash: as those of all hashes."""
+        """Return the local keys and hashes in `[low, high)`, like `LeafHashes.leaf_hashes`."""
         if self.here is None:
             return self._hashes.leaf_hashes(low, high)
         entries = self._kernel.entries
@@ -250,76 +263,85 @@ class Comparer:
         return ((key, _hash_of(key, entries[key]) if key in entries else 0) for key in keys)
 
     def _keys(self, range_: Range) -> Iterable[bytes]:
-        """The keys of a range of which something is known here."""
+        """Return the keys in `range_` that this replica has any state for."""
         if self.here is None:
             return self._hashes.range_keys(*range_)
         found: Iterable[bytes] = self.here.irange(*range_, (True, False))
         return found
 
     def agree(self, ranges: Sequence[Range], known: CausalContext) -> None:
-        """The other replica has the same leaves in these ranges of keys."""
-        assert self.progress is not None, "there is a comparison under way"
-        comparison = self.progress.joined(ranges, known)
-        assert comparison.known is not None
-        if self._kernel.extra:  # of all other leaves, our context has the writes
+        """Mark `ranges` as done because the peer, whose context is `known`, has the same leaves."""
+        assert self.progress is not None, "no range sync is in progress"
+        progress = self.progress.joined(ranges, known)
+        assert progress.known is not None
+        # Only leaves with an extra context can have writes that the main context does not cover.
+        if self._kernel.extra:
             for range_ in ranges:
                 for key in self._keys(range_):
                     if key in self._kernel.extra:
-                        self._look_later(key, self._kernel._held(key), comparison.known)
-        self.progress = comparison
-        self._end()
+                        self._defer_key(key, self._kernel._writes_of(key), progress.known)
+        self.progress = progress
+        self._finish_if_complete()
 
     def join_range(self, range_: Range, fragment: Fragment) -> None:
-        """Take a range of keys as the other replica has it: `fragment` has all of its
-        `range_keys`.
-        """
-        assert self.progress is not None, "there is a comparison under way"
+        """Merge the peer's state of `range_`. `fragment` must contain all its `range_keys`."""
+        assert self.progress is not None, "no range sync is in progress"
         self._kernel.clock.observe(stamps(fragment))
         if self.progress.repairs:
             self._repair_range(range_, fragment)
             return
         draft = self._kernel._draft()
-        comparison = self.progress.joined((range_,), fragment.known)
-        assert comparison.known is not None
-        here = [*self._keys(range_)]
-        if not here and self._is_simple(fragment, comparison.known):
+        progress = self.progress.joined((range_,), fragment.known)
+        assert progress.known is not None
+        local_keys = [*self._keys(range_)]
+        if not local_keys and self._can_adopt(fragment, progress.known):
             draft._plan.leaves = dict(fragment.entries)
             known: CausalContext = RangeContext(fragment.known)
             draft._plan.extra = dict.fromkeys(fragment.entries, known)
             self.taken.append(fragment)
-            draft._plan.events = dict.fromkeys(fragment.entries, [])  # noqa: RUF024  # never changed
-            draft._plan.comparison = comparison
-            self._kernel._accept(draft)
-            self._end()
+            draft._plan.new_dots = dict.fromkeys(fragment.entries, [])  # noqa: RUF024  # never mutated
+            draft._plan.range_sync = progress
+            self._kernel._commit_draft(draft)
+            self._finish_if_complete()
             return
-        told = dict.fromkeys((*here, *fragment.entries, *fragment.marks))
-        for key in told:
-            entry, mark = fragment.entries.get(key, ()), fragment.marks.get(key, NO_MARK)
-            same = entry and entry is self._kernel.entries.get(key) and mark is NO_MARK
+        all_keys = dict.fromkeys((*local_keys, *fragment.entries, *fragment.marks))
+        for key in all_keys:
+            entry, key_context = (
+                fragment.entries.get(key, ()),
+                fragment.marks.get(key, NO_KEY_CONTEXT),
+            )
+            same = (
+                entry and entry is self._kernel.entries.get(key) and key_context is NO_KEY_CONTEXT
+            )
             if same and self._hashes.is_told_by_hash(key):
-                continue  # most leaves of a range: there is nothing to learn
-            self._look_later(key, (*self._kernel._held(key), *entry), comparison.known)
+                # Most leaves in a range are identical on both sides.
+                continue
+            self._defer_key(key, (*self._kernel._writes_of(key), *entry), progress.known)
             if is_seen(entry, self._kernel.context):
-                dead = comparison.known
-                if mark.beyond:
-                    dead = union(dead, mark.beyond)
-                self._doubt(key, self._kernel._held(key), entry, dead)
-                if mark.beyond and draft._learn(key, mark.beyond):
-                    draft._closed(key, [])
-            elif draft._join_leaf(key, entry, mark, fragment.known):
-                known = fragment.known  # one object for all keys, where that is enough
-                draft._learn(key, union(known, mark.beyond) if mark.beyond else known)
-                draft._closed(key, [])
-        draft._plan.comparison = comparison
-        self._kernel._accept(draft)
-        self._end()
+                dead = progress.known
+                if key_context.beyond:
+                    dead = union(dead, key_context.beyond)
+                self._schedule_removals(key, self._kernel._writes_of(key), entry, dead)
+                if key_context.beyond and draft._learn(key, key_context.beyond):
+                    draft._record_dots(key, [])
+            elif draft._join_leaf(key, entry, key_context, fragment.known):
+                # Share one context object among all keys that do not need their own.
+                known = fragment.known
+                draft._learn(key, union(known, key_context.beyond) if key_context.beyond else known)
+                draft._record_dots(key, [])
+        draft._plan.range_sync = progress
+        self._kernel._commit_draft(draft)
+        self._finish_if_complete()
 
-    def _is_simple(self, fragment: Fragment, known: CausalContext) -> bool:
-        """Whether a range of which nothing is known here can be taken over as it is: it has one
-        live write of each key, none of which this replica has seen, and `known` has all of them.
+    def _can_adopt(self, fragment: Fragment, known: CausalContext) -> bool:
+        """Return whether a range without local keys can be adopted unchanged.
+
+        This requires that each key has exactly one live write, that this replica has seen none of
+        the writes, and that `known` covers all of them.
         """
+        # The keys can already exist if the same range is delivered twice.
         if fragment.marks or not fragment.entries.keys().isdisjoint(self._kernel.entries.keys()):
-            return False  # or it has come twice
+            return False
         first: dict[str, int] = {}
         last: dict[str, int] = {}
         for entry in fragment.entries.values():
@@ -338,73 +360,85 @@ class Comparer:
         return not any(write[1:3] in context for (write,) in fragment.entries.values())
 
     def _repair_range(self, range_: Range, fragment: Fragment) -> None:
-        """Keep whatever either side has. That undoes a removal if one side had lost it: rather that
-        than the loss of a write.
+        """Repair a range by keeping the union of both sides' writes.
+
+        If one side has lost a removal, this undoes the removal, which is preferable to losing a
+        write.
         """
-        draft, comparison = self._kernel._draft(), self.progress
-        if comparison is None or draft.context != fragment.known:
-            self.progress = None  # there is news, which may explain the difference
+        draft, progress = self._kernel._draft(), self.progress
+        if progress is None or draft.context != fragment.known:
+            # The contexts no longer match, which may explain the difference. Abort the repair.
+            self.progress = None
             return
         repaired = 0
         for key, theirs in fragment.entries.items():
-            mine = self._kernel._held(key)
+            mine = self._kernel._writes_of(key)
             writes = {write[1:3]: write for write in mine}
             for write in theirs:
                 held = writes.get(write[1:3])
-                if write[3] is REMOVED or is_over(write[3], self._kernel.clock):
+                if write[3] is REMOVED or is_expired(write[3], self._kernel.clock):
                     continue
                 if held is None or pack(held) < pack(write):
                     writes[write[1:3]] = write
             entry = tuple(sorted(writes.values(), reverse=True))
             if entry != mine:
-                draft._hold(key, entry)
-                draft._closed(key, [])
+                draft._set_writes(key, entry)
+                draft._record_dots(key, [])
                 repaired += 1
-        draft._plan.comparison = comparison.joined((range_,), fragment.known)
-        self._kernel._accept(draft)
+        draft._plan.range_sync = progress.joined((range_,), fragment.known)
+        self._kernel._commit_draft(draft)
         self.repaired += repaired
-        self._end()
+        self._finish_if_complete()
 
-    def _doubt(self, key: bytes, mine: Entry, theirs: Entry, known: CausalContext) -> None:
-        """Note the writes of a key that the other replica has seen and does not have."""
+    def _schedule_removals(
+        self, key: bytes, mine: Entry, theirs: Entry, known: CausalContext
+    ) -> None:
+        """Schedule the removal of the writes in `mine` that the peer has seen but no longer has."""
         live = dots(theirs)
         for _, replica, counter, payload in mine:
             dot = replica, counter
             if payload is not REMOVED and dot in known and dot not in live:
-                self._open.setdefault(key, {})[dot] = None
+                self._deferred_keys.setdefault(key, {})[dot] = None
 
-    def _look_later(self, key: bytes, entry: Entry, known: CausalContext) -> None:
-        """Note a key of which neither our context nor `known` tells all: the other replica goes on
-        while the comparison lasts.
+    def _defer_key(self, key: bytes, entry: Entry, known: CausalContext) -> None:
+        """Defer `key` if it has writes that neither our context nor `known` covers.
+
+        This happens because the peer keeps accepting writes during the sync.
         """
         if not is_seen(entry, self._kernel.context, known):
-            self._open.setdefault(key, {})
+            self._deferred_keys.setdefault(key, {})
 
-    def doubt_news(self, fragment: Fragment) -> None:
-        """An old message may bring a write back into a range that is done."""
-        comparison = self.progress
-        if comparison is not None and comparison.known is not None and not comparison.repairs:
+    def check_late_writes(self, fragment: Fragment) -> None:
+        """Keep a delayed message from resurrecting writes in ranges that are already done."""
+        progress = self.progress
+        if progress is not None and progress.known is not None and not progress.repairs:
             for key, entry in fragment.entries.items():
-                if comparison.covers(key):
-                    self._doubt(key, entry, self._kernel._held(key), comparison.known)
+                if progress.covers(key):
+                    self._schedule_removals(
+                        key, entry, self._kernel._writes_of(key), progress.known
+                    )
 
-    def _end(self) -> None:
-        """When all ranges are done, this replica has seen what the other had seen of each."""
-        comparison = self.progress
-        if comparison is None or comparison.known is None or not comparison.is_complete:
+    def _finish_if_complete(self) -> None:
+        """If all ranges are done, adopt the peer's context and process the deferred keys."""
+        progress = self.progress
+        if progress is None or progress.known is None or not progress.is_complete:
             return
         draft = self._kernel._draft()
         context = draft.context
-        draft._plan.floor = CausalContext(comparison.known.beyond(context))
-        context.merge(comparison.known)
-        for key, doubts in self._open.items():
-            held = self._kernel._held(key)
-            left = tuple(write for write in held if write[1:3] not in doubts)
-            fresh = [(name, at, at) for _, name, at, _ in left if context.add((name, at))]
-            if len(left) < len(held):
-                draft._hold(key, left)
-            if fresh or len(left) < len(held):
-                draft._closed(key, fresh)
-        self._kernel._accept(draft)
-        self.progress, self._open, self.here = None, {}, None
+        draft._plan.floor = CausalContext(progress.known.beyond(context))
+        context.merge(progress.known)
+        for key, removed_dots in self._deferred_keys.items():
+            held = self._kernel._writes_of(key)
+            remaining = tuple(write for write in held if write[1:3] not in removed_dots)
+            fresh = [
+                (replica, counter, counter)
+                for _, replica, counter, _ in remaining
+                if context.add((replica, counter))
+            ]
+            if len(remaining) < len(held):
+                draft._set_writes(key, remaining)
+            if fresh or len(remaining) < len(held):
+                draft._record_dots(key, fresh)
+        self._kernel._commit_draft(draft)
+        self.progress, self._deferred_keys, self.here = None, {}, None
         self.compared += 1

@@ -1,12 +1,13 @@
-"""The door of a value: it lets in one change at a time.
+"""Serializes mutations of a value, and defers re-entrant mutations.
 
-Behind it, the code of the types, of `kernel.py` and of `store.py` need not think of others. Several
-threads may change a value, and a signal handler or a finaliser may run in the middle of a change.
-The door makes threads wait. A handler cannot wait, because what it has interrupted would wait for
-it. So its change is put off until the interrupted one is over.
+Thanks to this lock, the CRDT types, `kernel.py` and `store.py` can ignore concurrency. Several
+threads may mutate a value, and a signal handler or finalizer may run in the middle of a mutation.
+Threads simply block. A signal handler cannot block, because the code it interrupted holds the lock
+and would never resume. Its mutation is therefore deferred until the interrupted mutation finishes.
 
-An exception such as KeyboardInterrupt can still come at any line: `kernel.py`. If one came between
-two lines of a `with`, it could leave the lock held. So `with` and the call are on one line here.
+An exception such as KeyboardInterrupt can still be raised at any line (see `kernel.py`). Between
+the lines of a `with` statement it could leave the lock held, so this module keeps each `with` and
+its body on a single line.
 """
 
 # ruff: noqa: E701
@@ -26,88 +27,92 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 Call = tuple[Callable[..., Any], Any, tuple[Any, ...], Mapping[str, Any]]
-"""A method, its value, and the other arguments."""
+"""A deferred call: the method, the object to call it on, and its args and kwargs."""
 
-EMPTY = "an empty delta"
-"""What a change returns that is put off, unless it has another answer."""
+EMPTY_DELTA = "empty delta"
+"""Makes a deferred mutation return an empty delta. This is the default."""
 
-REFUSED = "an error"
-"""The answer of a change that must not be put off, because its caller relies on the outcome."""
+REFUSED = "reject"
+"""Rejects a re-entrant mutation instead of deferring it, because the caller needs its result."""
 
 
-AT_ONCE = "its own"
-"""The answer of a change that is called within a step, by the code of a node, and not by a signal
-handler: it is a part of that step.
+RUN_INLINE = "run inline"
+"""Runs a re-entrant mutation immediately, as part of the current critical section. For methods that
+the node itself calls, and that signal handlers never call.
 """
 
 
 class Door:
-    """Lets in one change at a time, to one value or to all that share this door."""
+    """Allows one mutation at a time across all values that share this lock."""
 
     def __init__(self) -> None:
         self.step = RLock()
-        """Held while something changes."""
+        """Held for the duration of each critical section."""
         self.waiting: deque[Call] = deque()
-        """The changes that were put off."""
+        """Deferred calls, in the order they were made."""
 
     def change(
         self,
         method: Callable[..., Any],
         value: Any,
         args: tuple[Any, ...] = (),
-        named: Mapping[str, Any] = {},  # never changed
+        kwargs: Mapping[str, Any] = {},  # Never mutated.
     ) -> Any:
-        """Call a method that changes a value, as soon as no other change is under way."""
+        """Call `method` on `value` under the lock, or defer the call if it is re-entrant."""
         step = self.step
         if step._is_owned():  # type: ignore[attr-defined]
-            return self.put_off((method, value, args, named))
+            return self.put_off((method, value, args, kwargs))
         if self.waiting:
             self.catch_up()
-        try:  # a call with `*args` takes three times as long as the usual ones
-            number = -1 if named else len(args)
-            if number == 1:
+        # Special-case the common argument counts: a call with `*args` is three times slower.
+        try:
+            arg_count = -1 if kwargs else len(args)
+            if arg_count == 1:
                 with step: return method(value, args[0])
-            if number == 0:
+            if arg_count == 0:
                 with step: return method(value)
-            if number == 2:
+            if arg_count == 2:
                 with step: return method(value, args[0], args[1])
-            with step: return method(value, *args, **named)
+            with step: return method(value, *args, **kwargs)
         finally:
             if self.waiting:
                 self.catch_up()
 
     def put_off(self, call: Call) -> Any:
-        """Make a change when the one is over that this call has interrupted. `CrdtError`, and
-        nothing changes, when its outcome counts.
+        """Defer `call` until the interrupted mutation finishes, and return a placeholder result.
+
+        Raises:
+            CrdtError: The method is marked `REFUSED`. Nothing is changed.
         """
-        method, value, args, named = call
+        method, value, args, kwargs = call
         answer = getattr(method, "answer", None)
-        if answer is AT_ONCE:
-            return method(value, *args, **named)
+        if answer is RUN_INLINE:
+            return method(value, *args, **kwargs)
         if answer is REFUSED:
             raise CrdtError(
-                "a signal handler or finaliser has interrupted another change, and nothing was"
-                " changed: make this one after that"
+                "cannot make this change from a signal handler or finalizer that interrupted"
+                " another change; nothing was changed, so retry after the handler returns"
             )
         self.waiting.append(call)
-        return value._change([]) if answer is EMPTY else answer
+        return value._change([]) if answer is EMPTY_DELTA else answer
 
     def catch_up(self) -> None:
-        """Make the changes that were put off, in their order."""
+        """Run the deferred calls in order."""
         while self.waiting:
-            with self.step: self._make_next()
+            with self.step: self._run_next_deferred()
 
-    def _make_next(self) -> None:
-        if self.waiting:  # else another thread was first
-            method, value, args, named = self.waiting.popleft()
+    def _run_next_deferred(self) -> None:
+        # Another thread may have drained the queue while this thread waited for the lock.
+        if self.waiting:
+            method, value, args, kwargs = self.waiting.popleft()
             try:
-                method(value, *args, **named)
-            except Exception as error:  # noqa: BLE001  # its caller has gone on
+                method(value, *args, **kwargs)
+            except Exception as error:  # noqa: BLE001  # The caller has already returned.
                 _Unraisable(error)
 
 
 class _Unraisable:
-    """Raises an error when it is deleted, at once: so Python gives it to `sys.unraisablehook`."""
+    """Reports an error to `sys.unraisablehook` by raising it from a finalizer."""
 
     def __init__(self, error: Exception) -> None:
         self._error = error
@@ -116,26 +121,31 @@ class _Unraisable:
         raise self._error
 
 
-def changes(*, answer: object = EMPTY) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Mark a method that changes a value: it goes through the value's `_door`. Without one, the
-    caller is the code of a node, within a step of its own.
+def changes(*, answer: object = EMPTY_DELTA) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Decorate a mutating method so that it runs under the object's `_door`.
 
-    `answer` is returned when the change is put off. A marked method must not call another.
+    If `_door` is None, the method is called directly, because the caller is node code that is
+    already in a critical section. A decorated method must not call another decorated method.
+
+    Args:
+        answer: The value to return when the call is deferred, or one of the sentinels
+            `EMPTY_DELTA`, `REFUSED` and `RUN_INLINE`.
     """
 
-    def mark(marked: Callable[P, T]) -> Callable[P, T]:
-        method: Callable[..., Any] = marked
+    def decorate(original: Callable[P, T]) -> Callable[P, T]:
+        method: Callable[..., Any] = original
         vars(method)["answer"] = answer
 
         @wraps(method)
-        def change(value: Any, /, *args: Any, **named: Any) -> Any:
-            door: Door | None = value._door
-            if door is not None:
-                return door.change(method, value, args, named)
-            if named or len(args) > 1:
-                return method(value, *args, **named)
-            return method(value, args[0]) if args else method(value)  # twice as fast
+        def change(value: Any, /, *args: Any, **kwargs: Any) -> Any:
+            lock: Door | None = value._door
+            if lock is not None:
+                return lock.change(method, value, args, kwargs)
+            if kwargs or len(args) > 1:
+                return method(value, *args, **kwargs)
+            # This is twice as fast as a call with `*args`.
+            return method(value, args[0]) if args else method(value)
 
         return change  # type: ignore[return-value]
 
-    return mark
+    return decorate

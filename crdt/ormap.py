@@ -1,10 +1,12 @@
-"""A map of replicated values, nested to any depth.
+"""An observed-remove map whose values are CRDTs, nested to any depth.
 
-An entry has no leaf of its own: a key exists while a value below it has a visible leaf. The key of
-a leaf follows the path to its value (`paths.py`), so a value within a map is the same facade as a
-standalone one. A delete removes the writes that it has seen of every leaf below the key. A
-concurrent update is a write that the delete has not seen, so it survives, with its own part alone.
-A deleted counter leaves a tombstone, which tells the deleted amount from later increments.
+An entry has no leaf of its own: a key exists as long as some value below it has a visible leaf.
+Each leaf's key starts with the path to its value (see `paths.py`), so a nested value uses the same
+class as a standalone value.
+
+Deleting a key removes the observed writes of every leaf below it. A concurrent update survives,
+because the delete has not seen it, but the older data around it does not come back. A deleted
+counter leaves a tombstone, which separates the deleted amount from later increments.
 
 Reference: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018), section 7.4.
 """
@@ -28,14 +30,17 @@ T = TypeVar("T", bound=Replicated)
 
 
 class ORMap(Replicated):
-    """A map from `str` or `bytes` to replicated values, each created by its first change.
+    """A map from `str` or `bytes` to nested CRDTs. An entry is created by its first update.
+
+    The accessors, such as `counter` and `set`, return live views. They raise `CrdtError` if the key
+    already holds a different type.
 
     >>> a = ORMap("a")
-    >>> change = a.map("cart").counter("milk").increment(2)
+    >>> delta = a.map("cart").counter("milk").increment(2)
     >>> b = a.fork("b")
     >>> del a["cart"]
-    >>> change = b.map("cart").counter("milk").increment()  # concurrent
-    >>> change = b.map("cart").register("note").set("ripe")
+    >>> delta = b.map("cart").counter("milk").increment()  # Concurrent with the delete.
+    >>> delta = b.map("cart").register("note").set("ripe")
     >>> a.merge(b), a.value
     (True, {'cart': {'milk': 1, 'note': 'ripe'}})
     """
@@ -48,38 +53,40 @@ class ORMap(Replicated):
     __slots__ = ()
 
     def counter(self, key: Key) -> PNCounter:
-        """The counter under `key`, live. `CrdtError` when another type is there."""
+        """Return a live view of the counter at `key`."""
         return self._open(key, PNCounter)
 
     def set(self, key: Key) -> ORSet:
-        """The set under `key`, live. `CrdtError` when another type is there."""
+        """Return a live view of the set at `key`."""
         return self._open(key, ORSet)
 
     def map(self, key: Key) -> ORMap:
-        """The map of values under `key`, live. `CrdtError` when another type is there."""
+        """Return a live view of the nested `ORMap` at `key`."""
         return self._open(key, ORMap)
 
     def register(self, key: Key) -> LWWRegister:
-        """The register under `key`, live. `CrdtError` when another type is there."""
+        """Return a live view of the last-writer-wins register at `key`."""
         return self._open(key, LWWRegister)
 
     def mvregister(self, key: Key) -> MVRegister:
-        """The multi-value register under `key`, live. `CrdtError` when another type is there."""
+        """Return a live view of the multi-value register at `key`."""
         return self._open(key, MVRegister)
 
     def flag(self, key: Key) -> EWFlag:
-        """The flag under `key`, live. `CrdtError` when another type is there."""
+        """Return a live view of the flag at `key`."""
         return self._open(key, EWFlag)
 
     @changes()
     def delete(self, key: Key) -> Delta:
-        """Delete everything under `key`, at every depth, that this replica has seen; `KeyError`
-        when the map has no such key.
+        """Recursively delete everything this replica has seen under `key`, and return the delta.
+
+        Raises:
+            KeyError: The map has no such key.
         """
-        below = list(self._kernel.keys(self._prefix + close(encode_key(key))))
-        if not below:
+        leaf_keys = list(self._kernel.keys(self._prefix + close(encode_key(key))))
+        if not leaf_keys:
             raise KeyError(key)
-        return self._change(*self._kernel.removal(below))
+        return self._change(*self._kernel.removal(leaf_keys))
 
     def __delitem__(self, key: Key) -> None:
         self.delete(key)
@@ -87,7 +94,8 @@ class ORMap(Replicated):
     def __contains__(self, key: object) -> bool:
         try:
             path = self._prefix + close(encode_key(key))  # type: ignore[arg-type]
-        except (TypeError, ValueError):  # it cannot be a key, so the map has none
+        except (TypeError, ValueError):
+            # An invalid key cannot be in the map.
             return False
         return self._kernel.order.first(path, path) is not None
 
@@ -95,38 +103,41 @@ class ORMap(Replicated):
         return self._kernel.order.names(self._prefix)
 
     def __iter__(self) -> Iterator[Key]:
-        """The keys, in order."""
+        """Iterate over a snapshot of the keys, in order."""
         names = [name for name, _ in sections(self._kernel.order, self._prefix)]
         return map(decode_key, dict.fromkeys(names))
 
     @property
     def value(self) -> dict[Key, Any]:
-        """The plain values by key, in key order. When a key was created concurrently with several
-        types, it has the value of the first of counter, flag, register, mvregister, set, map.
+        """The contents as plain nested dicts, in key order.
+
+        If a key was created concurrently with several types, the first type in this list is shown:
+        counter, flag, register, mvregister, set, map.
         """
         values: dict[Key, Any] = {}
+        # Use an explicit stack, because maps can nest deeper than Python's recursion limit.
         maps = [(self._prefix, values)]
         while maps:
-            prefix, around = maps.pop()
+            prefix, parent = maps.pop()
             for key, path in sections(self._kernel.order, prefix):
                 name, kind = decode_key(key), TYPES[path[-1]]
-                if name in around:
+                if name in parent:
                     continue
                 if kind is ORMap:
-                    around[name] = inner = dict[Key, Any]()
+                    parent[name] = inner = dict[Key, Any]()
                     maps.append((path, inner))
                 else:
-                    around[name] = kind.over(self._kernel, path, self._root).value
+                    parent[name] = kind.over(self._kernel, path, self._root).value
         return values
 
     @classmethod
     def leaf_type(cls, key: bytes) -> Kind:
-        """The type of the value that a path leads to."""
+        """Return the type of the value that the path `key` leads to."""
         return leaf_type(key, cls.INSIDE)
 
     @classmethod
     def check_key(cls, key: bytes) -> Kind:
-        """The key is a path to a value, and the key of a leaf of that."""
+        """Validate an untrusted key, which must be a path to a value followed by a leaf key."""
         return check(key, cls.INSIDE)
 
     def _open(self, key: Key, kind: type[T]) -> T:

@@ -1,9 +1,10 @@
-"""An optimised OR-set: of a concurrent add and remove, the add wins, and there are no tombstones.
+"""An optimized observed-remove set (add-wins, without tombstones), and an enable-wins flag.
 
-Each element is a leaf without payload, whose key is the element. An add replaces the dots that it
-has seen by a new one, a remove deletes them. So an add that a remove has not seen survives it.
+Each element is a leaf whose key is the encoded element and which needs no payload. An add replaces
+the dots it has seen with a new dot, and a remove drops them. An add therefore survives any remove
+that has not seen it.
 
-An `EWFlag` is such a set of at most one element: its one leaf has an empty key.
+`EWFlag` is the same structure with at most one element, stored under the empty key.
 
 References: Bieniusa et al., "An optimized conflict-free replicated set" (2012); Almeida, Shoker,
 Baquero, "Delta state replicated data types" (2018), section 7.3.
@@ -24,13 +25,16 @@ from .values import DELETED, END_BYTES, Timed, Value, check_element, element_to_
 
 
 class ORSet(Replicated):
-    """A set of plain values (no dicts; lists become tuples), compared by type and value.
+    """An observed-remove set, in which an add wins over a concurrent remove.
+
+    Elements are plain values and are compared by type and value. Lists become tuples, and dicts are
+    not allowed.
 
     >>> a = ORSet("a")
-    >>> change = a.add("milk")
+    >>> delta = a.add("milk")
     >>> b = a.fork("b")
-    >>> change = a.remove("milk")
-    >>> change = b.add("milk")  # concurrent: the remove has not seen this add
+    >>> delta = a.remove("milk")
+    >>> delta = b.add("milk")  # Concurrent with the remove.
     >>> a.merge(b), "milk" in a
     (True, True)
     """
@@ -41,15 +45,26 @@ class ORSet(Replicated):
 
     @changes()
     def add(self, element: Value, ttl: float | None = None) -> Delta:
-        """Add an element; with `ttl`, for that many seconds. `TypeError` or `ValueError` for an
-        element or time that cannot be carried.
+        """Add `element`, and return the delta.
+
+        Args:
+            element: The element to add.
+            ttl: Seconds until this add expires. By default it never expires.
+
+        Raises:
+            TypeError: `element` or `ttl` has an unsupported type.
+            ValueError: `element` is too large or too deeply nested, or `ttl` is out of range.
         """
         key = self._prefix + element_to_key(element)
-        return self._write(key, None if ttl is None else self._ending(key, b"", ttl))
+        return self._write(key, None if ttl is None else self._expiring_payload(key, b"", ttl))
 
     @changes()
     def remove(self, element: Value) -> Delta:
-        """Remove an element; `KeyError` when it is not in the set."""
+        """Remove `element`, and return the delta.
+
+        Raises:
+            KeyError: `element` is not in the set.
+        """
         key = element_to_key(element)
         if not self._has(key):
             raise KeyError(element)
@@ -57,19 +72,20 @@ class ORSet(Replicated):
 
     @changes()
     def discard(self, element: Value) -> Delta:
-        """Remove an element if it is in the set."""
+        """Remove `element` if it is present, and return the delta."""
         key = element_to_key(element)
         return self._change([], [self._prefix + key] if self._has(key) else [])
 
     @changes()
     def clear(self) -> Delta:
-        """Remove every element that this replica has seen."""
+        """Remove every element that this replica has seen, and return the delta."""
         return self._change([], [self._prefix + key for key in self._keys()])
 
     def __contains__(self, element: Value) -> bool:
         try:
             return self._has(element_to_key(element))
-        except (TypeError, ValueError):  # what cannot be carried cannot be in it
+        except (TypeError, ValueError):
+            # An invalid element cannot be in the set.
             return False
 
     def _has(self, key: bytes) -> bool:
@@ -79,12 +95,13 @@ class ORSet(Replicated):
         return self._kernel.count(self._prefix)
 
     def __iter__(self) -> Iterator[Value]:
-        """The elements, in a canonical order."""
+        """Iterate over a snapshot of the elements, in an order that all replicas share."""
         return map(key_to_element, self._keys())
 
     def walk(self) -> Iterator[Value]:
-        """Like `iter`, for a slow reader: others may write in between. Elements that come or go
-        meanwhile may be among these or not.
+        """Iterate over the elements in pages instead of taking a snapshot.
+
+        This suits slow consumers. Elements added or removed during iteration may or may not appear.
         """
         low = self._prefix
         keys = self._kernel.order.walk(low, after_prefix(low))
@@ -92,31 +109,31 @@ class ORSet(Replicated):
 
     @property
     def value(self) -> frozenset[Value]:
-        """The elements; those that are equal in Python (`1` and `True`) coincide."""
+        """The elements. Elements that Python considers equal, such as `1` and `True`, collapse."""
         return frozenset(self)
 
     @classmethod
     def check_key(cls, key: bytes) -> Kind:
-        """The key is the canonical encoding of an element."""
+        """Validate an untrusted key, which must be the canonical encoding of an element."""
         check_element(key)
         return cls
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
-        """There is at most an end: the element is the key."""
+        """Validate an untrusted payload, which must be None or a bare expiry time."""
         if payload is not None and not (type(payload) is Timed and len(payload.data) == END_BYTES):
             raise CrdtError("malformed set")
         return payload
 
 
 class EWFlag(Replicated):
-    """A flag that every replica can enable and disable.
+    """An enable-wins flag: a boolean in which an enable wins over a concurrent disable.
 
     >>> a = EWFlag("a")
-    >>> change = a.enable()
+    >>> delta = a.enable()
     >>> b = a.fork("b")
-    >>> change = a.disable()
-    >>> change = b.enable()  # concurrent: the disabling has not seen it
+    >>> delta = a.disable()
+    >>> delta = b.enable()  # Concurrent with the disable.
     >>> a.merge(b), a.value
     (True, True)
     """
@@ -127,12 +144,12 @@ class EWFlag(Replicated):
 
     @changes()
     def enable(self) -> Delta:
-        """Enable the flag."""
+        """Enable the flag, and return the delta."""
         return self._write(self._prefix, None)
 
     @changes()
     def disable(self) -> Delta:
-        """Disable the flag: remove every enable that this replica has seen."""
+        """Undo every enable that this replica has seen, and return the delta."""
         return self._change([], [self._prefix] if self.value else [])
 
     @property
@@ -145,7 +162,7 @@ class EWFlag(Replicated):
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
-        """There is no payload: the write itself enables the flag."""
+        """Validate an untrusted payload. It must be None, since any write enables the flag."""
         if payload is not None:
             raise CrdtError("malformed flag")
         return None

@@ -1,13 +1,14 @@
-"""Paths: the keys of values within values.
+"""Paths, which encode the keys of nested values.
 
-A store, and a map of values, keep many named values in one kernel. The key of a leaf there is a
-path: for each step the closed name (`keys.py`) and one byte for the type, then the leaf's own key
-within the value:
+A store or an `ORMap` holds many named values in a single kernel, so each leaf's key is a path.
+Every step of the path is a terminated name (see `keys.py`) followed by a type byte. The leaf's own
+key within its value comes last:
 
     name type (name type …) leaf
 
-All keys of a value begin with the steps to it, its *section*. A name has one type, unless two
-replicas created it concurrently with two; then both sections exist side by side.
+All keys of a value share the steps that lead to it. This prefix is the value's *section*. A name
+has one type, unless replicas created it concurrently with different types. In that case the
+sections coexist.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from .keys import after_prefix, close, decode_key, encode_key, split
 from .schema import TYPES, Kind
 
 MAX_PATH_BYTES = 16 * 1024
-"""The greatest length of a section: room for thousands of steps, and a few datagrams carry it."""
+"""Maximum length of a section. Allows thousands of steps and fits in a few datagrams."""
 
 
 class Step(NamedTuple):
@@ -31,21 +32,25 @@ class Step(NamedTuple):
     """The encoded name."""
     kind: Kind
     end: int
-    """The offset in the path at which the next step, or the leaf's own key, begins."""
+    """The offset in the path at which the next step, or the leaf's own key, starts."""
 
 
 def section(prefix: bytes, name: str | bytes, kind: Kind) -> bytes:
-    """The section of a value: the prefix of all its keys. `TypeError` or `ValueError` for a name
-    that cannot be encoded.
+    """Return the key prefix of the value called `name`, of type `kind`, under `prefix`.
+
+    Raises `TypeError` or `ValueError` if `name` is invalid or the path would be too long.
     """
     path = prefix + close(encode_key(name)) + bytes([kind.KIND])
     if len(path) > MAX_PATH_BYTES:
-        raise ValueError(f"a path of {len(path)} bytes is longer than {MAX_PATH_BYTES}")
+        raise ValueError(f"a path must not be longer than {MAX_PATH_BYTES} bytes, got {len(path)}")
     return path
 
 
 def walk(path: bytes, types: Mapping[int, Kind]) -> Iterator[Step]:
-    """The steps of a path whose first step has one of `types`; `CrdtError` when it is malformed."""
+    """Yield the steps of `path`, whose first step must have a type in `types`.
+
+    Raises `CrdtError` if the path is malformed.
+    """
     end = 0
     while types and end < len(path):
         name, after = split(path, end)
@@ -58,9 +63,9 @@ def walk(path: bytes, types: Mapping[int, Kind]) -> Iterator[Step]:
 
 
 def leaf_type(path: bytes, types: Mapping[int, Kind] = TYPES) -> Kind:
-    """The type of the value that a valid path leads to."""
-    # Not by `walk`: sorting asks for the type of each key. Most are a name without zero bytes, the
-    # type, and the leaf.
+    """Return the type of the value that a valid `path` leads to."""
+    # Sorting calls this for every key, so avoid the overhead of `walk`. Most paths have a single
+    # step whose name contains no zero bytes.
     end, kind = path.find(b"\0"), None
     if path[end + 1] == 1:
         kind = types[path[end + 2]]
@@ -71,42 +76,43 @@ def leaf_type(path: bytes, types: Mapping[int, Kind] = TYPES) -> Kind:
         _, after = split(path, end)
         kind = types[path[after]]
         end, types = after + 1, kind.INSIDE
-    assert kind is not None, "a path has a step"
+    assert kind is not None, "a path must have at least one step"
     return kind
 
 
 def check(path: bytes, types: Mapping[int, Kind]) -> Kind:
-    """The type of the leaf under an untrusted path; `CrdtError` when it is malformed."""
+    """Validate an untrusted path and return its leaf's type. Raises `CrdtError` if malformed."""
     step = None
     for step in walk(path, types):
         decode_key(step.name)
     if step is None or step.kind.INSIDE:
-        raise CrdtError("malformed path: it leads to no leaf")
+        raise CrdtError("malformed path: it does not end in a leaf")
     return step.kind.check_key(path[step.end :])
 
 
 def require_type(order: KeyOrder, path: bytes, types: Mapping[int, Kind]) -> None:
-    """`CrdtError` when a name in the path exists, but not with the type that the path gives it."""
+    """Raise `CrdtError` if a name in `path` exists, but not with the type that `path` specifies."""
     for name, kind, end in walk(path, types):
-        named = path[: end - 1]
-        if not order.count(path[:end]) and order.count(named):
-            found = " and a ".join(there.NAME for there in kinds(order, named))
+        name_path = path[: end - 1]
+        if not order.count(path[:end]) and order.count(name_path):
+            found = " and a ".join(existing.NAME for existing in kinds(order, name_path))
             raise CrdtError(f"{decode_key(name)!r} is a {found}, not a {kind.NAME}")
 
 
-def kinds(order: KeyOrder, named: bytes) -> Iterator[Kind]:
-    """The types with which a name exists; `named` is its path without the byte for the type."""
+def kinds(order: KeyOrder, name_path: bytes) -> Iterator[Kind]:
+    """Yield the types under which a name exists. `name_path` is its path without the type byte."""
     for number in sorted(TYPES):
-        if order.count(named + bytes([number])):
+        if order.count(name_path + bytes([number])):
             yield TYPES[number]
 
 
 def sections(order: KeyOrder, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-    """The names directly after `prefix` that begin with `start`, in order, each with the section of
-    its value. A name with several types comes once for each.
+    """Yield `(name, section)` for each name directly under `prefix` that starts with `start`.
+
+    The names are sorted. A name with several types is yielded once per type.
     """
-    at: bytes | None = prefix + start
-    while at is not None and (key := order.first(at, prefix + start)) is not None:
+    cursor: bytes | None = prefix + start
+    while cursor is not None and (key := order.first(cursor, prefix + start)) is not None:
         name, end = split(key, len(prefix))
         yield name, key[: end + 1]
-        at = after_prefix(key[: end + 1])
+        cursor = after_prefix(key[: end + 1])

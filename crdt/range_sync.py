@@ -1,13 +1,14 @@
-"""A full comparison with another replica, range by range of the keys.
+"""Tracks the progress of a range sync: a full anti-entropy pass over all keys, range by range.
 
-The log is cut at events that all replicas have seen. A replica that lacks such an event cannot be
-sent just that one. So it goes through all keys, and takes each range as the other has it. When it
-has gone through all keys, it has seen whatever the other had seen at the beginning.
+The log is truncated at the updates that all replicas have seen. A replica that turns out to be
+missing such an update cannot receive it individually. Instead it goes through the whole key space
+and merges each range as the peer has it. At the end, the replica has seen everything the peer had
+seen when the sync started.
 
-A write that only this side has, although the other has seen it, was removed there. It stays until
-the end, because only then does the context of this replica tell of the removal. If it went at once
-and the other replica then failed, this one and a third could have seen the same events and still
-differ.
+A write that the peer has seen but no longer has was removed on the peer. The local replica keeps
+such a write until the sync finishes, because only then does its own context reflect the removal. If
+the write were dropped immediately and the peer then failed, this replica and a third replica could
+have equal contexts but different states.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from typing import NamedTuple
 from .context import CausalContext
 
 Range = tuple[bytes, bytes | None]
-"""The keys from the first to before the second; None is the end of all keys."""
+"""A half-open key range, `[low, high)`. A `high` of None means unbounded."""
 
 
 class RangeContext(CausalContext):
-    """What the other replica had seen of a range of keys that was taken over as it was.
+    """The peer's context for a key range that was adopted unchanged.
 
-    It is the extra context of all these keys, and is saved once, and not with each of them. So
-    their records need not be written again when the context of all keys has caught up.
+    All keys in the range share this extra context, and it is saved once instead of with each key.
+    The keys' records therefore need no rewriting when the main context catches up.
     """
 
     __slots__ = ()
@@ -37,25 +38,25 @@ class RangeContext(CausalContext):
 
 
 class Comparison(NamedTuple):
-    """How far a comparison has come."""
+    """The progress of a range sync."""
 
     known: CausalContext | None = None
-    """The dots that the other had seen of each range that is done."""
+    """The intersection of the peer's contexts for all completed ranges."""
     done: tuple[Range, ...] = ()
-    """Sorted, disjoint and not adjacent."""
+    """The completed ranges, which are sorted, disjoint and not adjacent."""
     repairs: bool = False
-    """Whether both replicas have seen the same events, and still have other leaves."""
+    """Whether this sync repairs replicas that have equal contexts but different leaves."""
 
     def covers(self, key: bytes) -> bool:
-        """Whether the range of a key is done."""
-        at = bisect_right(self.done, key, key=itemgetter(0)) - 1
-        if at < 0:
+        """Return whether `key` lies in a completed range."""
+        index = bisect_right(self.done, key, key=itemgetter(0)) - 1
+        if index < 0:
             return False
-        high = self.done[at][1]
+        high = self.done[index][1]
         return high is None or key < high
 
     def joined(self, ranges: Iterable[Range], known: CausalContext) -> Comparison:
-        """The same with more ranges, of which the other has seen these dots."""
+        """Return the progress after completing `ranges`, for which the peer had seen `known`."""
         done: list[Range] = []
         for low, high in sorted((*self.done, *ranges), key=itemgetter(0)):
             start, end = done[-1] if done else (b"", b"")
@@ -68,11 +69,11 @@ class Comparison(NamedTuple):
 
     @property
     def is_complete(self) -> bool:
-        """Whether all keys are done."""
+        """Whether the completed ranges span the whole key space."""
         return self.done == ((b"", None),)
 
     def gaps(self) -> Iterator[Range]:
-        """The ranges that are not done, in order."""
+        """Yield the remaining ranges, in order."""
         low: bytes | None = b""
         for start, end in self.done:
             if low is not None and low < start:

@@ -1,13 +1,13 @@
-"""Registers, each replaced as a whole, and the map that has one under each key.
+"""Registers, and the last-writer-wins map, which holds one register per key.
 
-A register has one leaf, whose payload is the value. A write replaces the writes that it has seen,
-and concurrent writes live side by side. A `MVRegister` shows all of them, a `LWWRegister` only the
-one with the greatest `(timestamp, replica)`, which comes first. It keeps the others too until the
-next write. If the merge dropped them, its result would depend on the order of merges, because a map
-can remove the register, and a removal takes only the writes that it has seen.
+A register has a single leaf whose payload is the value. A write replaces the writes it has seen,
+and concurrent writes coexist. `MVRegister` returns all of them. `LWWRegister` returns only the
+write with the greatest `(timestamp, replica)`, but retains the losers until the next write.
+Dropping them during the merge would make the result depend on the merge order, because a map can
+remove the register, and a removal affects only the writes it has seen.
 
-In a `LWWMap` each entry is such a leaf. A delete is a write like any other, of the payload
-`DELETED`, and stays as a tombstone until garbage collection.
+Each entry of an `LWWMap` is such a leaf. A delete is an ordinary write with the payload `DELETED`,
+and remains as a tombstone until it is garbage-collected.
 
 References: Shapiro et al., "A comprehensive study of convergent and commutative replicated data
 types" (2011), section 3.2; Preguiça et al., "Dotted version vectors" (2012).
@@ -21,7 +21,7 @@ from operator import length_hint
 
 from .clock import MAX_TIMESTAMP
 from .errors import CrdtError
-from .expiry import end_of, is_over, latest
+from .expiry import end_of, is_expired, latest
 from .fragment import Payload
 from .keys import MAX_KEY_BYTES, after_prefix, decode_key, encode_key
 from .mutation_lock import changes
@@ -30,11 +30,11 @@ from .schema import Kind
 from .values import (
     DELETED,
     ENDING,
+    MAX_UNCHECKED_STR_LENGTH,
     SCALARS,
-    SMALL_TEXT,
     Timed,
     Value,
-    check_timed,
+    check_expiring,
     check_value,
     detached,
     normalise,
@@ -43,13 +43,13 @@ from .values import (
 
 
 class LWWRegister(Replicated):
-    """A last-writer-wins register: of concurrent writes, the one with the latest stamp is read.
+    """A last-writer-wins register. Among concurrent writes, the latest timestamp wins.
 
     >>> a = LWWRegister("a")
     >>> b = a.fork("b")
-    >>> change = a.set("draft")
-    >>> change = b.set("final")
-    >>> a.merge(b), a.value  # the later write
+    >>> delta = a.set("draft")
+    >>> delta = b.set("final")
+    >>> a.merge(b), a.value  # The later write wins.
     (True, 'final')
     """
 
@@ -60,37 +60,44 @@ class LWWRegister(Replicated):
 
     @changes()
     def set(self, value: Value, ttl: float | None = None) -> Delta:
-        """Replace the value; with `ttl`, for that many seconds. `TypeError` or `ValueError` for a
-        value or time that cannot be carried; nothing is changed then.
+        """Replace the value, and return the delta.
+
+        Args:
+            value: The new value, as plain data.
+            ttl: Seconds until the write expires. By default it never expires.
+
+        Raises:
+            TypeError: `value` or `ttl` has an unsupported type.
+            ValueError: `value` is too large or too deeply nested, or `ttl` is out of range.
         """
-        normal = normalise(value)
+        payload = normalise(value)
         if ttl is not None:
-            normal = self._ending(self._prefix, pack(normal), ttl)
+            payload = self._expiring_payload(self._prefix, pack(payload), ttl)
         entry = self._entry(b"")
-        return self._write(self._prefix, normal, self.clock.tick(entry[0][0] if entry else 0))
+        return self._write(self._prefix, payload, self.clock.tick(entry[0][0] if entry else 0))
 
     @property
     def value(self) -> Value:
-        """The value of the latest write that has not ended; None when there is none."""
+        """The value of the latest unexpired write, or None if there is no such write."""
         value = latest(self._entry(b""), self.clock)
         return None if value is DELETED else detached(value)
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
-        """A value, perhaps with an end."""
-        return check_timed(payload) if type(payload) is Timed else check_value(payload)
+        """Validate an untrusted payload, which is a value with an optional expiry time."""
+        return check_expiring(payload) if type(payload) is Timed else check_value(payload)
 
 
 class MVRegister(Replicated):
-    """A multi-value register: concurrent writes are all read, until the next write replaces them.
+    """A multi-value register. Reads return all concurrent writes, until a write replaces them.
 
     >>> a = MVRegister("a")
     >>> b = a.fork("b")
-    >>> change = a.set("tea")
-    >>> change = b.set("coffee")
+    >>> delta = a.set("tea")
+    >>> delta = b.set("coffee")
     >>> a.merge(b), a.value
     (True, ['tea', 'coffee'])
-    >>> change = a.set("both")  # it has seen them
+    >>> delta = a.set("both")  # This write has seen both values.
     >>> a.value
     ['both']
     """
@@ -101,14 +108,17 @@ class MVRegister(Replicated):
 
     @changes()
     def set(self, value: Value) -> Delta:
-        """Replace all values that this replica has seen. `TypeError` or `ValueError` for a value
-        that cannot be carried; nothing is changed then.
+        """Replace all values that this replica has seen, and return the delta.
+
+        Raises:
+            TypeError: `value` has an unsupported type.
+            ValueError: `value` is too large or too deeply nested.
         """
         return self._write(self._prefix, normalise(value))
 
     @property
     def value(self) -> list[Value]:
-        """The concurrent values in order of their encoding, without duplicates."""
+        """The concurrent values without duplicates, sorted by their encoding."""
         entry = self._entry(b"")
         values = {pack(payload): payload for _, _, _, payload in entry}
         return [detached(values[encoded]) for encoded in sorted(values)]
@@ -118,13 +128,13 @@ Key = str | bytes
 
 
 class LWWMap(Replicated, Mapping[Key, Value]):
-    """A map from `str` or `bytes` to plain values, iterated in key order.
+    """A last-writer-wins map from `str` or `bytes` to plain values. Iterates in key order.
 
     >>> a = LWWMap("a")
     >>> b = a.fork("b")
     >>> a["theme"] = "dark"
     >>> b["theme"] = "light"
-    >>> a.merge(b), a["theme"]  # the later write
+    >>> a.merge(b), a["theme"]  # The later write wins.
     (True, 'light')
     """
 
@@ -135,21 +145,40 @@ class LWWMap(Replicated, Mapping[Key, Value]):
 
     @changes()
     def put(self, key: Key, value: Value, ttl: float | None = None) -> Delta:
-        """Set one entry; with `ttl`, for that many seconds. `TypeError` or `ValueError` for a key,
-        value or time that cannot be carried; nothing is changed then.
+        """Set one entry, and return the delta.
+
+        Args:
+            key: The key of the entry.
+            value: The new value, as plain data.
+            ttl: Seconds until the write expires. By default it never expires.
+
+        Raises:
+            TypeError: `key`, `value` or `ttl` has an unsupported type.
+            ValueError: `key` or `value` is too large, or `ttl` is out of range.
         """
-        full, normal = self._prefix + encode_key(key), normalise(value)
+        full_key, payload = self._prefix + encode_key(key), normalise(value)
         kernel = self._kernel
         if ttl is not None:
-            normal = self._ending(full, pack(normal), ttl)
-        entry = kernel.entries.get(full)
-        return self._write(full, normal, kernel.clock.tick(entry[0][0] if entry else 0))
+            payload = self._expiring_payload(full_key, pack(payload), ttl)
+        entry = kernel.entries.get(full_key)
+        return self._write(full_key, payload, kernel.clock.tick(entry[0][0] if entry else 0))
 
     @changes()
     def update(self, mapping: Mapping[Key, Value], ttl: float | None = None) -> Delta:
-        """Set many entries with one delta; none of them when one cannot be carried."""
+        """Set all entries in `mapping`, and return a single delta.
+
+        If any entry is invalid, no entry is written.
+
+        Args:
+            mapping: The entries to set.
+            ttl: Seconds until the writes expire. By default they never expire.
+
+        Raises:
+            TypeError: `mapping` is not a mapping, or a key, value or `ttl` has an unsupported type.
+            ValueError: A key or value is too large, or `ttl` is out of range.
+        """
         if not isinstance(mapping, Mapping):
-            raise TypeError(f"update takes a mapping, not {type(mapping).__name__}")
+            raise TypeError(f"update() requires a mapping, not {type(mapping).__name__}")
         prefix, entries = self._prefix, self._kernel.entries
         values = {prefix + encode_key(key): normalise(value) for key, value in mapping.items()}
         if ttl is not None:
@@ -157,18 +186,22 @@ class LWWMap(Replicated, Mapping[Key, Value]):
             values = {key: Timed.of(end, pack(value)) for key, value in values.items()}
             for key in values:
                 self._kernel.will_end(key, end)
-        held = [entries.get(key) for key in values]
-        stamps = self.clock.ticks([entry[0][0] if entry else 0 for entry in held])
+        current = [entries.get(key) for key in values]
+        stamps = self.clock.ticks([entry[0][0] if entry else 0 for entry in current])
         return self._change(list(zip(values, values.values(), stamps, strict=True)))
 
     @changes()
     def delete(self, key: Key) -> Delta:
-        """Delete one entry; `KeyError` when the map has none under `key`."""
-        full = self._prefix + encode_key(key)
-        entry = self._kernel.entries.get(full)
+        """Delete the entry at `key`, and return the delta.
+
+        Raises:
+            KeyError: The map has no such entry.
+        """
+        full_key = self._prefix + encode_key(key)
+        entry = self._kernel.entries.get(full_key)
         if entry is None or latest(entry, self.clock) is DELETED:
             raise KeyError(key)
-        return self._write(full, DELETED, self.clock.tick(entry[0][0]))
+        return self._write(full_key, DELETED, self.clock.tick(entry[0][0]))
 
     def __setitem__(self, key: Key, value: Value) -> None:
         self.put(key, value)
@@ -179,7 +212,8 @@ class LWWMap(Replicated, Mapping[Key, Value]):
     def __getitem__(self, key: Key) -> Value:
         try:
             entry = self._kernel.entries[self._prefix + encode_key(key)]
-        except (TypeError, ValueError, KeyError):  # also for what cannot be a key
+        except (TypeError, ValueError, KeyError):
+            # An invalid key is reported as missing.
             raise KeyError(key) from None
         value = entry[0][3]
         if type(value) in SCALARS:
@@ -191,7 +225,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
 
     def __contains__(self, key: object) -> bool:
         try:
-            entry = self._entry(encode_key(key))  # type: ignore[arg-type]  # anything may be asked
+            entry = self._entry(encode_key(key))  # type: ignore[arg-type]  # `in` accepts any object
         except (TypeError, ValueError):
             return False
         return latest(entry, self.clock) is not DELETED
@@ -203,78 +237,86 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         return self._kernel.count(self._prefix)
 
     def items(self) -> ItemsView[Key, Value]:
-        """The entries. One that is deleted during the iteration is left out."""
+        """Return a view of the entries. Iteration skips entries that are deleted while it runs."""
         return _Items(self)
 
     def values(self) -> ValuesView[Value]:
-        """The values. One that is deleted during the iteration is left out."""
+        """Return a view of the values. Iteration skips entries that are deleted while it runs."""
         return _Values(self)
 
     def range(
         self, start: Key | None = None, stop: Key | None = None
     ) -> Iterator[tuple[Key, Value]]:
-        """The entries with start <= key < stop, in key order. The keys are those at the call, each
-        with its value at the time when the iterator reaches it.
+        """Iterate over the entries with `start <= key < stop`, in key order.
+
+        The keys are a snapshot taken by this call. Each value is read when the iterator reaches it.
+
+        Args:
+            start: The inclusive lower bound, or None for no bound.
+            stop: The exclusive upper bound, or None for no bound.
         """
         return self._entries(self._kernel.order.listed(*self._bounds(start, stop)))
 
     def walk(
         self, start: Key | None = None, stop: Key | None = None
     ) -> Iterator[tuple[Key, Value]]:
-        """Like `range`, for a slow reader: others may write in between. Entries that come or go
-        meanwhile may be among these or not.
+        """Iterate like `range`, but fetch the keys in pages instead of taking a snapshot.
+
+        This suits slow consumers. Entries added or deleted during iteration may or may not appear.
         """
         return self._entries(self._kernel.order.walk(*self._bounds(start, stop)))
 
     def prefix(self, prefix: Key) -> Iterator[tuple[Key, Value]]:
-        """The entries whose key starts with `prefix`, in key order."""
+        """Iterate over the entries whose key starts with `prefix`, in key order."""
         low = self._prefix + encode_key(prefix)
         return self._entries(self._kernel.order.listed(low, after_prefix(low)))
 
     def ends_at(self, key: Key) -> float | None:
-        """When an entry ends, in seconds since 1970; None when it stays. `KeyError` when there is
-        none.
+        """Return the expiry time of an entry in seconds since 1970, or None if it has no TTL.
+
+        Raises:
+            KeyError: The map has no such entry.
         """
         for _, _, _, payload in self._entry(encode_key(key)):
-            if not is_over(payload, self.clock):
+            if not is_expired(payload, self.clock):
                 if payload is DELETED:
                     break
                 return payload.end / 10 if type(payload) in ENDING else None
         raise KeyError(key)
 
     def oldest(self, number: int) -> list[Key]:
-        """The keys that were written longest ago, that many of them, in that order."""
+        """Return up to `number` of the least recently written keys, oldest first."""
         entries, prefix = self._kernel.entries, self._prefix
         keys = nsmallest(number, self._keys(), key=lambda key: entries[prefix + key][0][0])
         return [decode_key(key) for key in keys]
 
     @property
     def value(self) -> dict[Key, Value]:
-        """The entries, in key order."""
+        """A copy of the entries, in key order."""
         return dict(self.range())
 
     @classmethod
     def check_key(cls, key: bytes) -> Kind:
-        """The key is that of an entry."""
+        """Validate an untrusted key, which must be an encoded `str` or `bytes`."""
         decode_key(key)
         return cls
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
-        """The payload is a value, or one with an end, or `DELETED`."""
+        """Validate an untrusted payload: a value with an optional expiry time, or `DELETED`."""
         if type(payload) is Timed:
-            return check_timed(payload)
+            return check_expiring(payload)
         return payload if payload is DELETED else check_value(payload)
 
     @classmethod
     def checked(
         cls, keys: Sequence[bytes], stamps: Sequence[int], payloads: Sequence[Payload]
     ) -> Sequence[Payload]:
-        """As in every type, but small plain entries are checked all at once: ten times faster."""
-        if keys and not _usual(keys, payloads):
+        """Validate untrusted writes. Small scalar entries are checked in bulk, ten times faster."""
+        if keys and not _are_simple_entries(keys, payloads):
             return super().checked(keys, stamps, payloads)
         if keys and not 0 < min(stamps) <= max(stamps) <= MAX_TIMESTAMP:
-            raise CrdtError("malformed map: a time stamp out of range")
+            raise CrdtError("malformed map: timestamp out of range")
         return payloads
 
     def _bounds(self, start: Key | None, stop: Key | None) -> tuple[bytes, bytes | None]:
@@ -283,12 +325,12 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         return low, high
 
     def _entries(self, keys: Iterable[bytes]) -> Iterator[tuple[Key, Value]]:
-        """The entries under these keys. One may be gone when the iterator is there."""
-        cut, entries, clock = len(self._prefix), self._kernel.entries, self.clock
+        """Yield the entries at `keys`, skipping any that have been deleted or have expired."""
+        prefix_length, entries, clock = len(self._prefix), self._kernel.entries, self.clock
         for key in keys:
             value = latest(entries.get(key, ()), clock)
             if value is not DELETED:
-                yield decode_key(key[cut:]), detached(value)
+                yield decode_key(key[prefix_length:]), detached(value)
 
 
 class _Items(ItemsView[Key, Value]):
@@ -305,12 +347,12 @@ class _Values(ValuesView[Value]):
         return (value for _, value in self._mapping.range())
 
 
-def _usual(keys: Sequence[bytes], payloads: Sequence[Payload]) -> bool:
-    """Whether all keys are ASCII, and all values small and normalised already."""
+def _are_simple_entries(keys: Sequence[bytes], payloads: Sequence[Payload]) -> bool:
+    """Return whether all keys are ASCII strings and all payloads are small scalars."""
     return (
         min(keys)[:1] == max(keys)[:1] == b"\x01"
         and b"".join(keys).isascii()
         and max(map(len, keys)) <= MAX_KEY_BYTES
         and set(map(type, payloads)) <= SCALARS
-        and max(map(length_hint, payloads)) < SMALL_TEXT  # 0 for what is no text
+        and max(map(length_hint, payloads)) < MAX_UNCHECKED_STR_LENGTH  # 0 unless str or bytes
     )

@@ -1,9 +1,9 @@
-"""The base class of the replicated types, and the deltas that their changes return.
+"""The base class of the CRDT types, and the deltas that their mutators return.
 
-A type is a facade of a kernel: it decides the key and the payload of a change, and how a reader
-sees concurrent payloads. It has no merge of its own. A standalone value owns its kernel; a value of
-a node or within a map is the same facade over those keys of a larger kernel that start with a
-prefix.
+A CRDT type is a thin view over a kernel. It chooses the key and payload of each update, and decides
+how concurrent payloads appear to a reader. It has no merge logic of its own. A standalone value
+owns its kernel. A value on a node or inside a map is the same kind of view, restricted to a key
+prefix in a larger kernel.
 """
 
 from __future__ import annotations
@@ -17,53 +17,57 @@ from .codec import decode, encode, encode_write
 from .context import CausalContext
 from .errors import CrdtError
 from .expiry import end_of
-from .fragment import Entry, Event, Fragment, Mark, NewWrite, Payload, dots, join_fragments
+from .fragment import Entry, Fragment, LocalUpdate, Mark, NewWrite, Payload, dots, join_fragments
 from .kernel import Kernel
 from .keys import after_prefix
 from .mutation_lock import Door, changes
 from .paths import require_type
-from .schema import TYPES, Leaves
+from .schema import TYPES, Schema
 from .values import Timed
 
-NOTHING_SEEN: Entry = ()
-"""Stands for the leaf of a value of which none was seen."""
+NO_ENTRY: Entry = ()
+"""Placeholder for a view that has not seen any of its leaves yet."""
 
 
-class Replicated(Leaves, ABC):
-    """A value that replicas change independently and that merges without conflict.
+class Replicated(Schema, ABC):
+    """Base class for values that replicas update independently and merge without conflicts.
 
-    `replica` is the name under which this copy makes its changes: not empty, and unique among all
-    copies that are changed. `clock` gives their time stamps.
+    Every update is atomic, even if an exception such as KeyboardInterrupt interrupts it. Several
+    threads may update a value concurrently without losing updates, but a thread that reads at the
+    same time may see a partial update or get a RuntimeError. If a signal handler updates the value
+    in the middle of another update, the handler's update is applied afterwards.
 
-    A change happens as a whole or not at all, also when an exception such as KeyboardInterrupt
-    comes in the middle. Several threads may change one value at the same time, and no change is
-    lost. A thread that reads meanwhile can see a part of a change, or get a RuntimeError. What a
-    signal handler changes in the middle of another change happens after that.
+    Args:
+        replica: The name of this replica. Must be non-empty and unique among all replicas that
+            update the value.
+        clock: The source of timestamps. Defaults to a new `HybridClock`.
     """
 
-    __slots__ = ("_door", "_kernel", "_prefix", "_root", "_seen", "_witness")
+    __slots__ = ("_door", "_kernel", "_known_entry", "_known_key", "_prefix", "_root")
     _door: Door | None
-    """None if the caller already lets in one change at a time."""
+    """None if the caller already serializes mutations."""
 
     def __init_subclass__(cls) -> None:
-        """Enter a new type into `TYPES`. A subclass without a `KIND` of its own is not new: it has
-        the bytes of the type that it extends.
+        """Register a new type in `TYPES`.
+
+        A subclass that does not define `KIND` is not a new type, and shares its parent's encoding.
         """
         if "KIND" not in vars(cls):
             return
-        if not 0 < cls.KIND < 256:  # 0 is a store's, and a path has one byte for it
-            raise TypeError(f"{cls.__name__}.KIND is a number from 1 to 255, not {cls.KIND}")
+        # Kind 0 is reserved for stores, and a path stores the kind in a single byte.
+        if not 0 < cls.KIND < 256:
+            raise TypeError(f"{cls.__name__}.KIND must be from 1 to 255, got {cls.KIND}")
         known = TYPES.get(cls.KIND, cls)
         if (known.__module__, known.__qualname__) != (cls.__module__, cls.__qualname__):
             raise TypeError(
-                f"{cls.__name__}.KIND is {cls.KIND}, which is the number of {known.__name__};"
-                f" free is {min({*range(1, 256)} - {*TYPES})}"
+                f"{cls.__name__}.KIND is {cls.KIND}, which is already used by {known.__name__};"
+                f" the lowest free number is {min({*range(1, 256)} - {*TYPES})}"
             )
         TYPES[cls.KIND] = cls
 
     def __init__(self, replica: str, *, clock: HybridClock | None = None) -> None:
         if clock is not None and not isinstance(clock, HybridClock):
-            raise TypeError(f"the clock is a HybridClock, not {type(clock).__name__}")
+            raise TypeError(f"clock must be a HybridClock, not {type(clock).__name__}")
         self._kernel = Kernel(replica, clock or HybridClock(), type(self))
         self._prefix = b""
         self._root = self.KIND, 0
@@ -72,11 +76,15 @@ class Replicated(Leaves, ABC):
 
     @classmethod
     def over(cls, kernel: Kernel, prefix: bytes, root: tuple[int, int]) -> Self:
-        """A live view of the keys of `kernel` that start with `prefix`, for code that is within a
-        step of the kernel's owner: it has no door.
+        """Create a live view of the keys of `kernel` that start with `prefix`.
 
-        Its deltas are deltas of the outermost value, given by `root`: the kind of that value, and
-        the length of its prefix.
+        The view has no lock, so the caller must be in a critical section of the kernel's owner.
+
+        Args:
+            kernel: The kernel that holds the data.
+            prefix: The key prefix of the value.
+            root: The kind and the prefix length of the outermost value. The view's mutators return
+                deltas of that value.
         """
         view = cls.__new__(cls)
         view._kernel = kernel
@@ -87,75 +95,81 @@ class Replicated(Leaves, ABC):
         return view
 
     def forget(self) -> None:
-        """Forget what is known of the keys: this is a view of another kernel now."""
-        self._witness, self._seen = b"", NOTHING_SEEN
+        """Clear cached information about keys, after the view has moved to a different kernel."""
+        self._known_key, self._known_entry = b"", NO_ENTRY
 
     def stands(self) -> bool:
-        """Whether the leaf that was last seen is visible: then the name of this value still has its
-        type, and need not be opened again. This looks at one place, so that no step is needed.
+        """Return whether the most recently seen leaf of this value is still visible.
+
+        If so, the value's name still has the same type and does not need to be reopened. This
+        checks a single leaf, so it is safe without the lock.
         """
-        entry = self._kernel.entries.get(self._witness)
-        if entry is None or entry is not self._seen:
-            if not self._kernel.shown(self._witness):
+        entry = self._kernel.entries.get(self._known_key)
+        if entry is None or entry is not self._known_entry:
+            if not self._kernel.shown(self._known_key):
                 return False
-            self._seen = self._kernel.entries.get(self._witness, NOTHING_SEEN)
+            self._known_entry = self._kernel.entries.get(self._known_key, NO_ENTRY)
         return True
 
     def stands_anew(self) -> bool:
-        """The same of any other leaf."""
+        """Return whether any leaf of this value is visible, and remember that leaf for `stands`."""
         first = self._kernel.order.first(self._prefix, self._prefix)
         if first is not None:
-            self._witness = first
+            self._known_key = first
         return first is not None
 
     @property
     @abstractmethod
     def value(self) -> Any:
-        """The plain value, as a copy."""
+        """A copy of the current value, as plain data."""
 
-    # The operations of every value.
+    # Operations common to all types.
 
     @property
     def replica(self) -> str:
-        """The name under which this copy makes its changes."""
+        """The name under which this replica makes its updates."""
         return self._kernel.replica
 
     @property
     def clock(self) -> HybridClock:
-        """The clock that gives the time stamps of changes made here."""
+        """The clock that timestamps local updates."""
         return self._kernel.clock
 
     @property
     def context(self) -> CausalContext:
-        """The causal context, as a copy: the events that this replica has seen."""
+        """A copy of the causal context: the dots of all updates this replica has seen."""
         return self._kernel.context.copy()
 
     @changes(answer=False)
     def merge(self, other: Self | Delta) -> bool:
-        """Join another value of this type, or a delta of one; True when anything changed.
+        """Merge the state of another replica, or a delta, into this value.
 
-        `CrdtError` for another type. Also for a value of a node or within a map, which cannot be
-        merged alone: merge the node's or the outermost value instead.
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            CrdtError: `other` has a different type, or this value belongs to a node or to a map.
+                Such a value cannot be merged on its own; merge the outermost value instead.
         """
         if isinstance(other, Delta):
             if other.kind != self.KIND:
-                raise CrdtError(f"a delta of {other.type_name} cannot be merged into {self.NAME}")
+                raise CrdtError(f"cannot merge a {other.type_name} delta into a {self.NAME}")
             fragments = other.parts
-        elif self._is_like(other):
+        elif self._is_same_type(other):
             fragments = (other.state(),)
         else:
-            raise CrdtError(f"{type(other).__name__} cannot be merged into {self.NAME}")
-        self._standalone("merge into")
+            raise CrdtError(f"cannot merge {type(other).__name__} into a {self.NAME}")
+        self._require_standalone("merge into")
         changed = False
         for fragment in fragments:
             changed |= self._join(fragment)
         return changed
 
-    def _is_like(self, other: object) -> TypeGuard[Replicated]:
+    def _is_same_type(self, other: object) -> TypeGuard[Replicated]:
         return isinstance(other, Replicated) and other.KIND == self.KIND
 
     def state(self) -> Fragment:
-        """The whole state, which another value of this type can join."""
+        """Return the full state as a fragment that another value of this type can merge."""
         return self._kernel.state(self._prefix)
 
     def _join(self, fragment: Fragment) -> bool:
@@ -164,150 +178,178 @@ class Replicated(Leaves, ABC):
             self.clock.observe(stamps(fragment))
         return changed
 
-    def _standalone(self, what: str) -> None:
+    def _require_standalone(self, action: str) -> None:
         if self._prefix:
-            # The kernel may know the same dots under another key, or for another value.
-            raise CrdtError(f"a value of a node or of a map is part of it: {what} the whole")
+            # The kernel may already use the same dots for a different key or value.
+            raise CrdtError(f"cannot {action} a value that is nested in a node or a map")
 
     def to_bytes(self) -> bytes:
-        """The encoded state; equal states have equal bytes."""
+        """Serialize the full state. Equal states produce equal bytes."""
         return encode(self.KIND, self._kernel.state(self._prefix))
 
     @classmethod
     def from_bytes(cls, data: bytes, replica: str, *, clock: HybridClock | None = None) -> Self:
-        """The value that `to_bytes` encoded, as a new replica; `CrdtError` for any other bytes.
+        """Create a replica from the output of `to_bytes`.
 
-        `replica` may be a name used before only if the bytes have all changes made under it. New
-        changes would otherwise reuse the dots of the missing ones, and other replicas ignore them.
+        Args:
+            data: The serialized state.
+            replica: The name of the new replica. Reuse a name only if `data` contains every update
+                made under it. Otherwise new updates would reuse the dots of the missing updates,
+                and other replicas would ignore them.
+            clock: The source of timestamps. Defaults to a new `HybridClock`.
+
+        Raises:
+            CrdtError: `data` is not a valid full state of this type.
         """
         _, fragment = decode(data, {cls.KIND: cls})
         if not fragment.complete:
-            raise CrdtError("these bytes hold a delta, not a whole state")
-        twin = cls(replica, clock=clock)
-        twin._join(fragment)
-        return twin
+            raise CrdtError("expected a full state, got a delta")
+        clone = cls(replica, clock=clock)
+        clone._join(fragment)
+        return clone
 
     def fork(self, replica: str, *, clock: HybridClock | None = None) -> Self:
-        """A clone with another replica name; without `clock` it shares this value's clock."""
-        twin = type(self)(replica, clock=clock or self.clock)
-        twin._kernel.join(self.state())
-        return twin
+        """Return an independent copy of this value under a new replica name.
+
+        Args:
+            replica: The name of the new replica.
+            clock: The source of timestamps. Defaults to this value's clock.
+        """
+        clone = type(self)(replica, clock=clock or self.clock)
+        clone._kernel.join(self.state())
+        return clone
 
     @property
     def residue(self) -> int:
-        """The number of tombstones: invisible leaves that the join still needs. These are deleted
-        entries, parts of counters that were reset or deleted, and keys whose removal arrived before
-        earlier events.
+        """The number of tombstones, which are invisible leaves that merging still needs.
+
+        Tombstones are deleted entries, counter parts that were reset or deleted, and keys whose
+        removal arrived before earlier updates.
         """
         return len(self._kernel.residue(self._prefix))
 
     @changes(answer=0)
     def collect(self, stable: CausalContext) -> int:
-        """Garbage collection: drop the tombstones of events in `stable`; returns their number.
+        """Garbage-collect the tombstones of the updates in `stable`.
 
-        `stable` has to be causally stable: every replica has seen these events, and also every
-        event that was made without having seen them. When all replicas are in the same state and no
-        delta is under way, the `context` of any replica is stable. After one replica has collected,
-        every other has to collect before the two merge whole states again. Collecting too early
-        brings deleted entries back.
+        Once one replica has collected, every other replica must collect before it exchanges full
+        states with that replica. Collecting too early resurrects deleted entries.
+
+        Args:
+            stable: A causally stable context: every replica has seen these updates, and also all
+                updates that are concurrent with them. If all replicas are in the same state and no
+                delta is in flight, the `context` of any replica is stable.
+
+        Returns:
+            The number of tombstones dropped.
+
+        Raises:
+            CrdtError: This value belongs to a node or to a map.
         """
-        self._standalone("collect")
+        self._require_standalone("collect")
         return self._kernel.collect(stable)
 
     def __eq__(self, other: object) -> bool:
-        if not self._is_like(other):
+        if not self._is_same_type(other):
             return NotImplemented
-        return self.to_bytes() == other.to_bytes()  # not payloads: a NaN differs from itself
+        # Compare encodings instead of payloads, because NaN is not equal to itself.
+        return self.to_bytes() == other.to_bytes()
 
-    __hash__ = None  # type: ignore[assignment]  # it is mutable
+    __hash__ = None  # type: ignore[assignment]  # mutable
 
     def __repr__(self) -> str:
         try:
             return f"{type(self).__name__}({self.value!r})"
         except RecursionError:
-            return f"<{type(self).__name__}, nested deeper than can be shown>"
+            return f"<{type(self).__name__}, nested too deeply to display>"
 
-    # For the methods of the types.
+    # Helpers for subclasses.
 
-    def _ending(self, full: bytes, data: bytes, ttl: float) -> Timed:
-        """The payload of the next write under `full`, which lasts that many seconds. `TypeError` or
-        `ValueError` for a time that cannot be carried.
+    def _expiring_payload(self, full_key: bytes, data: bytes, ttl: float) -> Timed:
+        """Return a payload that expires in `ttl` seconds, for the next write to `full_key`.
+
+        Raises `TypeError` or `ValueError` if `ttl` is invalid.
         """
         end = end_of(ttl, self.clock)
-        self._kernel.will_end(full, end)
+        self._kernel.will_end(full_key, end)
         return Timed.of(end, data)
 
-    def _write(self, full: bytes, payload: Payload, stamp: int = 0) -> Delta:
-        """The delta of a new write under `full`, a key with its prefix."""
+    def _write(self, full_key: bytes, payload: Payload, stamp: int = 0) -> Delta:
+        """Write `payload` to `full_key`, which includes the prefix, and return the delta."""
         if self._prefix:
-            self._require_type(full)
+            self._require_type(full_key)
         kernel = self._kernel
-        kind, cut = self._root
-        return Delta(kind, (), full[cut:], kernel.write(full, payload, stamp))
+        kind, prefix_length = self._root
+        return Delta(kind, (), full_key[prefix_length:], kernel.write(full_key, payload, stamp))
 
     def _require_type(self, key: bytes) -> None:
-        """`CrdtError` when the name of this value, or of one that contains it, has another type now
-        than when it was opened.
+        """Raise `CrdtError` if this value's name, or an enclosing name, now has a different type.
 
-        That cannot be while a leaf of this value is visible, such as the one written last; so most
-        writes need only one look-up.
+        The type cannot have changed while any leaf of this value is visible, such as the leaf
+        written last. Most writes therefore need only one lookup.
         """
-        for present in (self._witness, key):
-            entry = self._kernel.entries.get(present)
+        for candidate in (self._known_key, key):
+            entry = self._kernel.entries.get(candidate)
             if entry is not None and self.visible(entry):
                 return
         require_type(self._kernel.order, key, self._kernel.schema.INSIDE)
-        self._witness = key
+        self._known_key = key
 
     def _change(
         self, writes: Sequence[NewWrite], removals: Sequence[bytes] = (), *, whole: bool = False
     ) -> Delta:
-        """The one delta of several new writes, each `(key, payload, stamp)`, and removals. The keys
-        are those with the prefix. With `whole`, the members of a cluster see all of it or nothing.
+        """Apply `writes` and `removals` atomically, and return a single delta.
+
+        The keys include the prefix. With `whole`, other cluster members also see the change
+        atomically.
         """
-        kind, cut = self._root
+        kind, prefix_length = self._root
         if not writes and not removals:
             return Delta(kind, (Fragment({}),))
         if self._prefix:
-            for key, _, _ in writes[:1]:  # the first one makes the type certain for all
+            # All keys belong to this value, so checking the first key is enough.
+            for key, _, _ in writes[:1]:
                 self._require_type(key)
         fragment = self._kernel.change(writes, removals, whole=whole)
-        if cut:
-            entries = {key[cut:]: entry for key, entry in fragment.entries.items()}
-            marks = {key[cut:]: mark for key, mark in fragment.marks.items()}
-            fragment = Fragment(entries, fragment.known, marks)
+        if prefix_length:
+            entries = {key[prefix_length:]: entry for key, entry in fragment.entries.items()}
+            key_contexts = {
+                key[prefix_length:]: key_context for key, key_context in fragment.marks.items()
+            }
+            fragment = Fragment(entries, fragment.known, key_contexts)
         return Delta(kind, (fragment,))
 
     def _entry(self, key: bytes) -> Entry:
-        """The live writes of a key; empty when there are none."""
+        """Return the live writes of `key`, or an empty tuple."""
         return self._kernel.entries.get(self._prefix + key, ())
 
     def _keys(self) -> Iterator[bytes]:
-        """The visible keys in order, as a snapshot."""
-        cut = len(self._prefix)
+        """Return an iterator over a sorted snapshot of the visible keys."""
+        prefix_length = len(self._prefix)
         keys = self._kernel.order.listed(self._prefix, after_prefix(self._prefix))
-        return iter([key[cut:] for key in keys])
+        return iter([key[prefix_length:] for key in keys])
 
 
 def stamps(fragment: Fragment) -> list[int]:
-    """The time stamps of the writes in a fragment."""
+    """Return the timestamps of all writes in `fragment`."""
     return [write[0] for entry in fragment.entries.values() for write in entry]
 
 
-PARTS = 64
-"""The number of fragments that a delta keeps unjoined; more when one of them has more leaves than
-that. A join passes over all leaves, and so its cost is spread over many calls.
+MAX_UNJOINED_FRAGMENTS = 64
+"""A delta accumulates this many fragments before it joins them, or as many as its largest fragment
+has leaves. A join visits every leaf, so this amortizes the cost.
 """
 
 
 class Delta:
-    """A small state that carries a change. Replicas can merge deltas in any order, any number of
-    times.
+    """A small state that carries one or more updates.
 
-    A delta has the causal context of its author, so it can be merged before the changes that it
-    follows, or without them. That takes some twenty bytes for each replica that ever wrote. A node
-    leaves out what all members have seen for long: a value outside its cluster that has missed such
-    changes merges the whole value once.
+    Replicas can merge deltas in any order and any number of times. A delta includes its author's
+    causal context, so it can be merged before the updates it depends on, or without them. The
+    context costs about twenty bytes for each replica that has ever written.
+
+    A node omits the part of the context that all members saw long ago. A standalone value outside
+    the cluster that has missed such updates must merge the full value once.
     """
 
     __slots__ = ("_event", "_key", "_parts", "kind")
@@ -317,10 +359,11 @@ class Delta:
         kind: int,
         parts: tuple[Fragment, ...],
         key: bytes = b"",
-        event: Event | None = None,
+        event: LocalUpdate | None = None,
     ) -> None:
-        """Made of fragments, or of one local event of `key`, whose fragment is built on first use:
-        many deltas are never sent.
+        """Create a delta from the fragments in `parts`, or from one local update of `key`.
+
+        The fragment for `event` is built lazily, because many deltas are never sent.
         """
         self.kind = kind
         self._parts = parts
@@ -329,41 +372,47 @@ class Delta:
 
     @property
     def parts(self) -> tuple[Fragment, ...]:
-        """The fragments, to be joined one after the other."""
+        """The fragments of this delta, to be merged in sequence."""
         if self._event is not None:
             key, (entry, counter, base, replaced) = self._key, self._event
             known = base.context.copy()
             known.add_span(base.replica, min(known.last(base.replica) + 1, counter), counter)
             known.merge(dots(replaced))
-            marks = {} if entry else {key: Mark(((base.replica, counter, counter),))}
-            self._parts = (Fragment({key: entry} if entry else {}, known, marks),)
+            key_contexts = {} if entry else {key: Mark(((base.replica, counter, counter),))}
+            self._parts = (Fragment({key: entry} if entry else {}, known, key_contexts),)
             self._event = None
         return self._parts
 
     @property
     def type_name(self) -> str:
-        """The name of the type that was changed."""
+        """The name of the CRDT type that this delta belongs to."""
         name: str = TYPES[self.kind].NAME
         return name
 
     def join(self, other: Delta) -> Delta:
-        """One delta with both changes. `CrdtError` for a delta of another type."""
+        """Return a delta that combines this delta with `other`.
+
+        Raises:
+            CrdtError: `other` is not a delta of the same type.
+        """
         if type(other) is not Delta or other.kind != self.kind:
-            raise CrdtError(f"only another delta of {self.type_name} can be joined to this one")
+            raise CrdtError(
+                f"a {self.type_name} delta can only be joined with another {self.type_name} delta"
+            )
         parts = self.parts + other.parts
         leaves = (len(part.entries) + len(part.marks) for part in parts)
-        if len(parts) > PARTS and len(parts) > max(leaves):
+        if len(parts) > MAX_UNJOINED_FRAGMENTS and len(parts) > max(leaves):
             parts = (join_fragments(parts),)
         return Delta(self.kind, parts)
 
     def fragment(self) -> Fragment:
-        """The delta as one canonical fragment."""
+        """Return the delta as a single canonical fragment."""
         if len(self.parts) != 1:
             self._parts = (join_fragments(self._parts),)
         return self.parts[0]
 
     def to_bytes(self) -> bytes:
-        """The encoded delta; equal deltas have equal bytes."""
+        """Serialize the delta. Equal deltas produce equal bytes."""
         if self._event is not None and self._event[0]:
             *_, base, replaced = self._event
             if not replaced or base.has(replaced):
@@ -372,10 +421,14 @@ class Delta:
 
     @staticmethod
     def from_bytes(data: bytes) -> Delta:
-        """The delta that `to_bytes` encoded; `CrdtError` for any other bytes."""
+        """Deserialize the output of `to_bytes`.
+
+        Raises:
+            CrdtError: `data` is not a valid delta.
+        """
         kind, fragment = decode(data, TYPES)
         if fragment.complete:
-            raise CrdtError("these bytes hold a whole state, not a delta")
+            raise CrdtError("expected a delta, got a full state")
         return Delta(kind, (fragment,))
 
     def __eq__(self, other: object) -> bool:

@@ -1,4 +1,4 @@
-"""What kernel, codec and paths need to know of a type: they import none of the types."""
+"""The interface through which the kernel, codec and paths use CRDT types without importing them."""
 
 from __future__ import annotations
 
@@ -8,32 +8,36 @@ from typing import Any, ClassVar
 from .clock import MAX_TIMESTAMP
 from .errors import CrdtError
 from .fragment import Entry, Payload
-from .values import DELETED, Ended, check_value
+from .values import DELETED, Expired, check_value
 
 
-class Leaves:
-    """The meaning of keys and payloads, in a value of one type or in a store of many."""
+class Schema:
+    """Defines the meaning of keys and payloads, for one CRDT type or for a whole store."""
 
     __slots__ = ()
 
     KIND: ClassVar[int]
     """The type's number in the wire format and on disk, from 1 to 255."""
     NAME: ClassVar[str]
-    """The type's name in messages and in the HTTP interface."""
+    """The type's name in error messages and in the HTTP API."""
     STAMPED: ClassVar[bool] = False
-    """Whether writes have a time stamp."""
+    """Whether writes have timestamps."""
     INSIDE: ClassVar[Mapping[int, Kind]] = {}
-    """The types that the first step of a path can have; empty when keys are not paths."""
+    """The types allowed in the first step of a path. Empty if keys are not paths."""
 
     @classmethod
-    def leaf_type(cls, key: bytes) -> Kind:  # noqa: ARG003  # for types that contain others
-        """The type of the leaf under a valid key."""
+    def leaf_type(cls, key: bytes) -> Kind:  # noqa: ARG003  # used by container types
+        """Return the type of the leaf at a valid `key`."""
         return cls
 
     @classmethod
     def check_key(cls, key: bytes) -> Kind:
-        """The type of the leaf under an untrusted key; `CrdtError` when the key is malformed. A
-        type that says nothing else has one leaf, whose key is empty.
+        """Validate an untrusted key, and return the type of its leaf.
+
+        By default, a type has a single leaf with an empty key.
+
+        Raises:
+            CrdtError: `key` is malformed.
         """
         if key:
             raise CrdtError(f"malformed {cls.NAME}")
@@ -41,14 +45,18 @@ class Leaves:
 
     @classmethod
     def check_stamp(cls, stamp: int) -> None:
-        """`CrdtError` for a time stamp that no write of this type has."""
+        """Raise `CrdtError` if `stamp` is not a valid timestamp for this type."""
         if not (0 < stamp <= MAX_TIMESTAMP if cls.STAMPED else stamp == 0):
-            raise CrdtError(f"malformed {cls.NAME}: a time stamp out of range")
+            raise CrdtError(f"malformed {cls.NAME}: timestamp out of range")
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
-        """An untrusted payload, normalised; `CrdtError` when it is malformed. A type that says
-        nothing else has plain values.
+        """Validate an untrusted payload, and return it in normalized form.
+
+        By default, payloads are plain values.
+
+        Raises:
+            CrdtError: `payload` is malformed.
         """
         return check_value(payload)
 
@@ -56,34 +64,38 @@ class Leaves:
     def checked(
         cls, keys: Sequence[bytes], stamps: Sequence[int], payloads: Sequence[Payload]
     ) -> Sequence[Payload]:
-        """The normalised payloads of untrusted writes; `CrdtError` when a key, stamp or payload is
-        malformed.
+        """Validate untrusted writes, and return their normalized payloads.
+
+        Raises:
+            CrdtError: A key, timestamp or payload is malformed.
         """
-        normal = []
+        normalized = []
         for key, stamp, payload in zip(keys, stamps, payloads, strict=True):
             leaf = cls.check_key(key)
             leaf.check_stamp(stamp)
-            normal.append(leaf.check_payload(payload))
-        return normal
+            normalized.append(leaf.check_payload(payload))
+        return normalized
 
     @classmethod
     def visible(cls, entry: Entry) -> bool:
-        """Whether a reader sees the leaf, because the latest write that has not ended is no delete;
-        an invisible one is a tombstone.
+        """Return whether readers see the leaf. An invisible leaf is a tombstone.
+
+        By default, a leaf is visible if it has an unexpired write and the latest such write is not
+        a delete.
         """
         payload = entry[0][3]
-        if type(payload) is Ended:
+        if type(payload) is Expired:
             return len(entry) > 1 and cls.visible(entry[1:])
         return payload is not DELETED
 
     @classmethod
     def taken_back(cls, entry: Entry) -> Payload | None:  # noqa: ARG003
-        """The payload of the tombstone that replaces a removed leaf; None when none is needed."""
+        """Return the tombstone payload that replaces a removed leaf, or None if none is needed."""
         return None
 
 
-Kind = type[Leaves]
-"""A replicated type, as a class."""
+Kind = type[Schema]
+"""The class of a CRDT type."""
 
 TYPES: dict[int, Any] = {}
-"""Every replicated type by its number. Defining the class enters it."""
+"""All CRDT types by `KIND`. Subclasses of `Replicated` register themselves."""

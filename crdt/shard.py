@@ -1,12 +1,12 @@
-"""A map of which other replicas have copies, without a log.
+"""One replica of a shard: a last-writer-wins map that synchronizes without a log.
 
-A store finds in its log what another one lacks. That takes memory for each event, and a node has
-hundreds of these maps: the shards of its cluster. So they go by the dots alone. A copy sends the
-leaves with a write that the other has not seen, and the dots of all its live writes. The other has
-the rest, and so it can join the whole state.
+A store uses its log to find what a peer is missing. A log costs memory for every update, and a node
+holds hundreds of shards, so shards synchronize using dots alone. A replica sends the leaves that
+have a write the peer has not seen, along with the dots of all its live writes. The peer already has
+the remaining leaves, so it can reconstruct and merge the full state.
 
-A write has the time stamp that its caller gives it. So a request that comes twice, and by different
-ways, is one write.
+The caller supplies each write's timestamp. A request that arrives twice, by different routes,
+therefore results in the same write.
 """
 
 from __future__ import annotations
@@ -26,85 +26,91 @@ from .replicated import stamps
 from .values import DELETED, ENDING
 
 CONTEXT = b""
-"""The key of the record of what was seen. Those of leaves are not empty."""
+"""The key of the record that holds the causal context. The keys of leaves are never empty."""
 
 
 PART_BYTES = 4 * 1024 * 1024
-"""About so many bytes of entries are sent at a time."""
+"""Approximate maximum size of the entries sent in one transfer."""
 
 
 class Shard(LWWMap):
-    """One copy. Its methods take keys as the kernel has them."""
+    """One replica of a shard. The methods defined here take encoded keys."""
 
     __slots__ = ()
 
     def __init__(self, replica: str, clock: HybridClock) -> None:
         super().__init__(replica, clock=clock)
-        self._door = None  # whoever has it lets in one change at a time
+        # The owner serializes all access, so the shard needs no lock of its own.
+        self._door = None
 
     def __len__(self) -> int:
         return len(self._kernel.entries)
 
     def held(self, key: bytes) -> tuple[int, Payload]:
-        """The time stamp of the latest write of a key, 0 if none is known, and its value by now."""
+        """Return the timestamp of the latest write to `key`, and the key's current value.
+
+        An unknown key yields `(0, DELETED)`.
+        """
         entry = self._kernel.entries.get(key)
         return (entry[0][0], latest(entry, self.clock)) if entry else (0, DELETED)
 
     def payload(self, key: bytes) -> Payload:
-        """The payload of the latest write of a key, also if it has ended."""
+        """Return the payload of the latest write to `key`, even if it has expired."""
         entry = self._kernel.entries.get(key)
         return entry[0][3] if entry else DELETED
 
     def leaves(self) -> Iterable[tuple[bytes, Payload]]:
-        """The entries, in any order."""
+        """Yield the visible entries, in no particular order."""
         for key, entry in self._kernel.entries.items():
             value = latest(entry, self.clock)
             if value is not DELETED:
                 yield key, value
 
     def write(self, key: bytes, payload: Payload, stamp: int) -> bytes:
-        """Write a key; what others have to join."""
+        """Write `payload` to `key`, and return the encoded delta for the other replicas."""
         if type(payload) in ENDING:
             self._kernel.will_end(key, payload.end)
         return self._write(key, payload, stamp).to_bytes()
 
     def leaf(self, key: bytes) -> bytes:
-        """A key as it is now, for others to join."""
+        """Encode the current state of `key` for other replicas to merge."""
         entry = self._kernel.entries.get(key, ())
         return encode(self.KIND, Fragment({key: entry}, self._kernel.context))
 
     def all(self) -> Iterable[bytes]:
-        """All keys, also of entries that are gone."""
+        """Return all keys, including the keys of deleted and expired entries."""
         return self._kernel.entries.keys()
 
     def has(self, seen: CausalContext) -> bool:
-        """Whether this copy has seen these events."""
+        """Return whether this replica has seen all dots in `seen`."""
         return self._kernel.context.covers(seen)
 
-    def has_all(self, events: Iterable[tuple[str, int]]) -> bool:
-        """The same of single ones."""
+    def has_all(self, wanted: Iterable[tuple[str, int]]) -> bool:
+        """Return whether this replica has seen every dot in `wanted`."""
         context = self._kernel.context
-        return all(event in context for event in events)
+        return all(dot in context for dot in wanted)
 
     def is_seen_by(self, seen: CausalContext) -> bool:
-        """Whether these are all events that this copy has seen."""
+        """Return whether `seen` contains every dot that this replica has seen."""
         return seen.covers(self._kernel.context)
 
     def last_dot(self, key: bytes) -> tuple[str, int]:
-        """The event that wrote a key."""
+        """Return the dot of the latest write to `key`."""
         _, replica, counter, _ = self._kernel.entries[key][0]
         return replica, counter
 
-    # What another copy lacks.
+    # Synchronization.
 
     def summary(self) -> bytes:
-        """What this copy has seen; nothing for nothing, as many copies are empty."""
+        """Encode the causal context. An empty context yields b"", since many shards are empty."""
         context = self._kernel.context
         return encode(self.KIND, Fragment({}, context)) if context else b""
 
     def lacking(self, seen: CausalContext) -> bytes:
-        """What a copy that has seen these events lacks, for its `take`. Of much it is a part: the
-        other copy has then seen more, and lacks less.
+        """Encode what a replica with context `seen` is missing, for its `take` method.
+
+        A large result is cut off at about `PART_BYTES`. Merging it advances the peer's context, so
+        the next call returns less.
         """
         state = self._kernel.state()
         fresh = {
@@ -115,28 +121,32 @@ class Shard(LWWMap):
         part, size = dict[bytes, Entry](), 0
         for key, entry in fresh.items():
             if size > PART_BYTES:
-                return _packed(Fragment(part, state.known))
+                return _pack_fragments(Fragment(part, state.known))
             part[key] = entry
             size += len(encode(self.KIND, Fragment({key: entry})))
         if not seen:
-            return _packed(state)
+            return _pack_fragments(state)
         live = CausalContext(
             (replica, counter, counter)
             for entry in state.entries.values()
             for _, replica, counter, _ in entry
         )
-        news = Fragment(fresh, state.known, state.marks)
-        return _packed(news, Fragment({}, live))
+        fragment = Fragment(fresh, state.known, state.marks)
+        return _pack_fragments(fragment, Fragment({}, live))
 
     def take(self, data: bytes) -> list[bytes]:
-        """Join what another copy has; the keys that have changed. `CrdtError` for other bytes."""
+        """Merge the output of a peer's `lacking`, and return the keys that changed.
+
+        Raises `CrdtError` if `data` is malformed.
+        """
         try:
-            news, *rest = map(parsed, msgpack.unpackb(data))
+            fragment, *rest = map(_decode_fragment, msgpack.unpackb(data))
         except (ValueError, TypeError, msgpack.UnpackException):
             raise CrdtError("malformed shard") from None
-        if not rest and not news.complete:  # a part
-            return self._take_leaves(news)
-        kernel, entries = self._kernel, dict(news.entries)
+        if not rest and not fragment.complete:
+            # The transfer was cut off, so it describes only the keys that it contains.
+            return self._merge_leaves(fragment)
+        kernel, entries = self._kernel, dict(fragment.entries)
         before = dict(kernel.entries)
         if rest:
             live = rest[0].known
@@ -145,23 +155,24 @@ class Shard(LWWMap):
                     same = tuple(write for write in entry if write[1:3] in live)
                     if same:
                         entries[key] = same
-        self.clock.observe(stamps(news))
-        kernel.join(Fragment(entries, news.known, news.marks, complete=True))
+        self.clock.observe(stamps(fragment))
+        kernel.join(Fragment(entries, fragment.known, fragment.marks, complete=True))
         after = kernel.entries
         return [key for key in {**before, **after} if before.get(key) is not after.get(key)]
 
     def take_write(self, data: bytes) -> list[bytes]:
-        """Join one write of another copy, or a `leaf`; the keys that have changed."""
-        return self._take_leaves(parsed(data))
+        """Merge the output of a peer's `write` or `leaf`, and return the keys that it contains."""
+        return self._merge_leaves(_decode_fragment(data))
 
-    def _take_leaves(self, fragment: Fragment) -> list[bytes]:
+    def _merge_leaves(self, fragment: Fragment) -> list[bytes]:
         self.clock.observe(stamps(fragment))
         self._kernel.join(fragment)
         return [*fragment.entries]
 
     def tidy(self, before: int) -> list[bytes]:
-        """Drop what is left of entries that were deleted or have ended, if their last write has an
-        earlier time stamp than this; their keys. Every copy has to have seen it.
+        """Drop deleted and expired entries last written before `before`, and return their keys.
+
+        Every replica must have seen these writes.
         """
         kernel = self._kernel
         old = [key for key in kernel.residue() if key in kernel.entries]
@@ -172,35 +183,35 @@ class Shard(LWWMap):
             )
         return [key for key in old if key not in kernel.entries]
 
-    # Records on a disk.
+    # Persistence.
 
     def record(self, key: bytes) -> bytes | None:
-        """The record of a key, or of what was seen; None for a key that is gone."""
+        """Encode the disk record for `key`, which may be `CONTEXT`. None deletes the record."""
         if key == CONTEXT:
             return self.summary() or None
         entry = self._kernel.entries.get(key)
         return encode(self.KIND, Fragment({key: entry}, dots(entry))) if entry else None
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        """Take over the records of an earlier run. `CrdtError` when they are malformed."""
+        """Restore the records of an earlier process. Raises `CrdtError` if they are malformed."""
         seen, entries = CausalContext(), dict[bytes, Entry]()
         for record in records.values():
-            fragment = parsed(record)
+            fragment = _decode_fragment(record)
             entries.update(fragment.entries)
             seen.merge(fragment.known)
         self._kernel.join(Fragment(entries, seen, complete=True))
 
 
-def _packed(*fragments: Fragment) -> bytes:
+def _pack_fragments(*fragments: Fragment) -> bytes:
     data: bytes = msgpack.packb([encode(Shard.KIND, fragment) for fragment in fragments])
     return data
 
 
-def parsed(data: bytes) -> Fragment:
-    """The fragment in untrusted bytes; `CrdtError` when there is none."""
+def _decode_fragment(data: bytes) -> Fragment:
+    """Decode an untrusted shard fragment. Raises `CrdtError` if it is malformed."""
     return decode(data, {Shard.KIND: Shard})[1]
 
 
 def seen_in(data: bytes) -> CausalContext:
-    """The events in a `summary`."""
-    return parsed(data).known if data else NOTHING
+    """Decode the output of `Shard.summary` into a causal context."""
+    return _decode_fragment(data).known if data else NOTHING

@@ -1,18 +1,21 @@
-"""The replicated data of a node: named values in one kernel, and a log of what a peer lacks.
+"""The replicated data of a node: named values in one kernel, plus a log for anti-entropy.
 
-All values share one causal context. A key is a path: the name of a value, its type, and the leaf
-within it. The **log** has the key of every event, so it answers directly what a peer lacks: our
-context less that of the peer gives the events, the log gives their keys, and each key is sent as it
-is now. That needs no scan and no tree of hashes.
+All values share one causal context. Each key is a path that consists of a value's name, its type,
+and a leaf within the value. The **log** maps every dot to its key, so finding what a peer is
+missing needs neither a scan nor a Merkle tree. Subtracting the peer's context from ours gives the
+dots, the log gives their keys, and each key is sent in its current state.
 
-Two rules keep this correct under loss, duplication and reordering, together with the join in
-`kernel.py`: a dot enters a context only together with its key, and a key is always sent whole.
+Together with the join in `kernel.py`, two rules make this correct under message loss, duplication
+and reordering: a dot enters a context only together with its key, and a key is always sent in full.
 
-**A removal is sent with its key.** The receiver of a key removes every write that the sender knows
-to be removed. If the dot of the removal did not come along, the receiver could later have seen the
-same events as all others and still have another state, and no comparison of contexts would show it.
-So a store keeps the removals that are the latest events of a key beside its writes, joins them like
-writes, and sends them together. They stay as long as the log has their events.
+**Removals are sent with their key.** The receiver of a key drops every write that the sender knows
+to be removed. If the removal's own dot were not included, the receiver could end up with the same
+context as other replicas but a different state, and comparing contexts would never reveal the
+difference. When a removal is among the latest updates of a key, the store therefore retains it next
+to the key's writes, merges it like a write, and sends it along. It is retained for as long as its
+dot is in the log.
+
+`store_records.py` builds the records that persist a store.
 """
 
 from __future__ import annotations
@@ -24,7 +27,15 @@ from hashlib import blake2b
 from itertools import chain, filterfalse, islice, repeat
 from typing import Self, TypeVar
 
-from .batch import EVENTS_MAX, MESSAGE_BYTES_MAX, Attempt, Batches, Block, Missing, needed
+from .batch import (
+    MAX_BATCH_KEYS,
+    MAX_MESSAGE_BYTES,
+    BatchIndex,
+    BlockToken,
+    Missing,
+    OpenBatch,
+    needed,
+)
 from .clock import MAX_TIMESTAMP, HybridClock
 from .codec import baseline_of, encode
 from .context import NO_BASELINE, Baseline, CausalContext, Span
@@ -32,28 +43,28 @@ from .counter import BoundedCounter, PNCounter
 from .errors import CrdtError
 from .expiry import TENTH, lasting
 from .fragment import (
-    NO_MARK,
+    NO_KEY_CONTEXT,
     NOTHING,
-    Base,
+    BaseContext,
     Entry,
-    Event,
     Fragment,
+    LocalUpdate,
     Mark,
     NewWrite,
     Payload,
-    add,
-    append,
-    closing,
+    add_spans,
+    append_span,
+    covered_dots,
     dots,
-    maybe_dead,
+    possible_tombstones,
     union,
 )
 from .kernel import Change, Kernel
 from .key_index import KeyOrder
 from .keys import after_prefix, close, decode_key, encode_key, escape
 from .lanes import lane_of
-from .leaf_hashes import Comparer, LeafHashes
-from .mutation_lock import AT_ONCE, REFUSED, Door, changes
+from .leaf_hashes import LeafHashes, RangeMerger
+from .mutation_lock import REFUSED, RUN_INLINE, Door, changes
 from .paths import require_type, section, sections, walk
 from .replicated import Replicated, stamps
 from .schema import TYPES
@@ -61,13 +72,13 @@ from .store_format import (
     INTERNAL,
     INTERNAL_KEY_PREFIX,
     STORE,
-    Names,
     Record,
+    StoreSchema,
     decode_message,
     parse_key,
 )
 from .store_records import StoreRecords, has_compact_record, leaf_record
-from .values import REMOVED, Ended
+from .values import REMOVED, Expired
 from .write_limits import Limits
 
 __all__ = ["INTERNAL", "Store", "parse_key"]
@@ -75,83 +86,89 @@ __all__ = ["INTERNAL", "Store", "parse_key"]
 T = TypeVar("T", bound=Replicated)
 
 WIDE = 8
-"""The most replicas that a context tells of one by one, beside those that write now: some 150 bytes
-in each message."""
+"""Maximum number of inactive replicas that a context lists outside its baseline. They add about 150
+bytes to each message.
+"""
 
 DROPPED = 1000
-"""The leaves of a large value that are removed in one step: some 20 ms."""
+"""Number of leaves removed per slice when a large value is dropped. Takes about 20 ms."""
 
 CUT_AT_ONCE = 500
-"""The events that the log forgets in one step: milliseconds."""
+"""Number of dots truncated from the log per slice. Takes a few milliseconds."""
 
-HISTORY_EVENTS_MAX = 4096
-"""The events that are remembered after all replicas have seen them: half a megabyte. A reader that
-was away goes on from there."""
+MAX_HISTORY_DOTS = 4096
+"""Number of truncated log entries retained so that a disconnected subscriber can resume. They take
+about half a megabyte.
+"""
 
 BASELINES_MAX = 4
-"""The baselines that a store keeps. Messages that are under way stand on the latest."""
+"""Number of recent baselines retained, because messages in flight may still refer to them."""
 
 
-class LacksBaseline(CrdtError):  # noqa: N818  # never leaves the package
-    """A message stands on a baseline that this store does not have."""
+class LacksBaseline(CrdtError):  # noqa: N818  # internal to coterie
+    """A message is encoded relative to a baseline that this store does not have."""
 
 
 class Store(Kernel):
     """The replicated state of one node."""
 
     def __init__(self, replica: str, clock: HybridClock) -> None:
-        super().__init__(replica, clock, Names)
+        super().__init__(replica, clock, StoreSchema)
         self._door: Door | None = Door()
         self.log: dict[str, dict[int, bytes]] = {}
         self.removals: dict[bytes, Entry] = {}
         self.on_write: Callable[[], None] = lambda: None
-        """Called after each local change, and perhaps again after an interrupt. Neither this nor
-        `on_change` may change anything here."""
+        """Called after each local change, and possibly again after an interrupt. Neither this
+        callback nor `on_change` may modify the store.
+        """
         self.on_change: Callable[[bytes], None] = lambda _: None
-        """Called with each key that has changed, here or elsewhere."""
+        """Called with each key that a local or remote update has changed."""
         self.ended: dict[bytes, None] = {}
-        """The keys with writes that have ended, for `drop_ended`."""
+        """The keys with expired writes, waiting for `drop_ended`."""
         self.unsent: dict[bytes, list[Span]] = {}
-        """The next result of `take_unsent`; a driver reads it to see whether there is any."""
+        """The pending result of `take_unsent`. A driver reads it to check for unsent updates."""
         self.unsaved: dict[bytes, list[Span]] = {}
-        """The events that `take_records` will save next, by key."""
+        """The keys that `take_records` will save next, each with its new dots."""
         self.version = 0
         self.hashes = LeafHashes(self, self.removals, self.work)
-        self.comparer = Comparer(self, self.hashes)
-        self.batches = Batches(self.log)
-        self._attempt: Attempt | None = None
-        """The batch that is under way."""
+        self.comparer = RangeMerger(self, self.hashes)
+        self.batches = BatchIndex(self.log)
+        self._open_batch: OpenBatch | None = None
+        """The batch whose `with` block is running, if any."""
         self._records = StoreRecords(self)
         self._floor = CausalContext()
-        """The events that the log does not have any more."""
+        """The log's low-water mark: the dots that have been seen but are not in the log."""
         self.unlogged: dict[bytes, None] = {}
-        """The keys of tombstones and removals that a comparison or a disk has brought: the log may
-        lack their events, so `cut` looks at them by themselves."""
-        self.history: deque[tuple[str, int, bytes]] = deque(maxlen=HISTORY_EVENTS_MAX)
-        """The last events that were cut, with their keys, for `changed_since`."""
+        """The keys of tombstones and removals that came from a range sync or from disk. Their dots
+        may not be in the log, so `cut` visits these keys separately.
+        """
+        self.history: deque[tuple[str, int, bytes]] = deque(maxlen=MAX_HISTORY_DOTS)
+        """The most recently truncated dots with their keys, for `changed_since`."""
         self.baselines: dict[bytes, Baseline] = {}
-        """The latest baselines that this store can read messages of, by id."""
+        """The recent baselines by ID. The store can decode messages that refer to them."""
         self._summary = (-1, b"")
-        self._ahead = (-1, NOTHING, NOTHING)
+        self._beyond_cache = (-1, NOTHING, NOTHING)
         self.internal: dict[bytes, None] = {}
-        """The keys of `INTERNAL` names that have changed, until the node has taken them."""
+        """Changed keys under `INTERNAL` names that the node has not processed yet."""
         self.changed_rights: dict[bytes, None] | None = None
         """If not None, collects the prefixes of the bounded counters that merges have changed."""
         self.limits: Limits | None = None
-        """What is refused of local writes."""
+        """The limits on local writes."""
         self.frozen = False
         self.refusal: Callable[[str], Exception] = CrdtError
-        """The error of a local change while it is frozen."""
+        """Creates the exception that a local write raises while the store is `frozen`."""
         self.guard: Callable[[], None] = lambda: None
-        """Called before every read that sorts keys: it can refuse those of other threads by an
-        exception. The door refuses changes.
+        """Called before every read that uses the key index. It may raise to reject reads from other
+        threads. Mutations are checked by the lock instead.
         """
-        self.order = KeyOrder(self.shown, self._all_keys, self._steps, self.ends.hide)
+        self.order = KeyOrder(self.shown, self._all_keys, self._path_steps, self.ends.hide)
 
     @property
     def door(self) -> Door | None:
-        """What lets in one change at a time, also to the values that `open` gives. None if the
-        caller does that. A signal handler may change values, but must not call the store.
+        """The lock that serializes mutations of the store and of the values that `open` returns.
+
+        None if the caller serializes mutations itself. A signal handler may update values, but must
+        not call the store's methods.
         """
         return self._door
 
@@ -162,9 +179,14 @@ class Store(Kernel):
     # Named values.
 
     def open(self, name: str, kind: type[T]) -> T:
-        """The value called `name`, live. `CrdtError` when the name has another type."""
+        """Return a live view of the value called `name`, which has the type `kind`.
+
+        Raises:
+            CrdtError: `name` already has a different type.
+            TypeError: `name` is not a str.
+        """
         if type(name) is not str:
-            raise TypeError(f"a name is a str, not {type(name).__name__}; try: str(name)")
+            raise TypeError(f"name must be a str, not {type(name).__name__}; try: str(name)")
         prefix = section(b"", name, kind)
         require_type(self.order, prefix, TYPES)
         value = kind.over(self, prefix, (kind.KIND, len(prefix)))
@@ -172,10 +194,10 @@ class Store(Kernel):
         return value
 
     def types(self, prefix: str = "") -> Iterator[tuple[str, type[Replicated]]]:
-        """The names that start with `prefix`, in order, each with its type.
+        """Yield `(name, type)` for each name that starts with `prefix`, sorted by name.
 
-        A name that was created concurrently with two types comes twice. Those that begin with
-        `INTERNAL` are left out.
+        A name that was created concurrently with two types is yielded twice. Names that start with
+        `INTERNAL` are omitted.
         """
         for key, path in sections(self.order, b"", escape(encode_key(prefix))):
             name = str(decode_key(key))
@@ -183,136 +205,151 @@ class Store(Kernel):
                 yield name, TYPES[path[-1]]
 
     def every(self, kind: type[T]) -> Iterator[T | None]:
-        """All values of a type, also those within maps, in the order of their keys, and None for
-        each other value on the way. Others may write meanwhile.
+        """Yield all values of type `kind` in key order, including values nested in maps.
+
+        None is yielded for each value of a different type, so that the caller can pause at regular
+        intervals. The store may change between items.
         """
-        at: bytes | None = b""
-        while at is not None and (key := self.order.first(at)) is not None:
+        cursor: bytes | None = b""
+        while cursor is not None and (key := self.order.first(cursor)) is not None:
             (*_, last) = walk(key, TYPES)
             section = key[: last.end]
-            is_one = last.kind is kind
-            yield kind.over(self, section, (kind.KIND, last.end)) if is_one else None
-            at = after_prefix(section)
+            matches = last.kind is kind
+            yield kind.over(self, section, (kind.KIND, last.end)) if matches else None
+            cursor = after_prefix(section)
 
     def drop(self, name: str) -> None:
-        """Remove everything under a name that this replica has seen, whatever its type; `KeyError`
-        when there is nothing.
+        """Remove everything that this replica has seen under `name`, regardless of its type.
 
-        Changes that this replica has not seen survive, with only their own part. A `GCounter` or a
-        `BoundedCounter` that another replica changes at the same time keeps all of that replica's
-        part.
+        Concurrent updates survive, without the older data around them. However, if another replica
+        concurrently updates a `GCounter` or `BoundedCounter`, that replica's entire part survives.
+
+        Raises:
+            KeyError: `name` does not exist.
         """
         if not self.remove(list(self.keys(close(encode_key(name))))):
             raise KeyError(name)
 
     def drop_some(self, name: str) -> bool:
-        """Remove `DROPPED` leaves under a name if there are more than that; whether there were."""
-        some = list(islice(self.keys(close(encode_key(name))), DROPPED + 1))
-        return len(some) > DROPPED and self.remove(some[:-1])
+        """Remove `DROPPED` leaves under `name` if it has more than that. Return whether it did."""
+        keys = list(islice(self.keys(close(encode_key(name))), DROPPED + 1))
+        return len(keys) > DROPPED and self.remove(keys[:-1])
 
-    @changes(answer=AT_ONCE)
+    @changes(answer=RUN_INLINE)
     def remove(self, keys: Sequence[bytes]) -> bool:
-        """Remove what this replica has seen of these leaves, as one change; whether there was
-        anything.
-        """
+        """Remove the observed writes of `keys` in one change. Return whether there were any."""
         writes, removals = self.removal(key for key in keys if key in self.entries)
         if not writes and not removals:
             return False
-        self.change(writes, removals, whole=len(writes) + len(removals) <= EVENTS_MAX)
+        self.change(writes, removals, whole=len(writes) + len(removals) <= MAX_BATCH_KEYS)
         return True
 
     # Batches: see `batch.py`.
 
     @contextmanager
     def batch(self, caller: Callable[[], object] = lambda: None) -> Iterator[None]:
-        """Let the changes in a `with` block happen as one, here and at every other replica. If the
-        block ends with an exception, none of them happens.
+        """Apply the updates in a `with` block atomically, on this replica and on all others.
 
-        The block must not wait for anything. If it does, and the node has to work meanwhile,
-        nothing in it happens, and a `CrdtError` says so. `ValueError`, and nothing happens, for a
-        batch of more than `EVENTS_MAX` elements or `BYTES_MAX` bytes. A batch within another is
-        a part of that. The deltas that the changes in it return are of no use.
+        If the block raises, all of its updates are rolled back. A nested batch becomes part of the
+        enclosing batch. The deltas that mutators return inside a batch are not usable.
 
-        `caller` tells which task calls: changes of others are refused while the block lasts.
+        The body of the `with` statement must not block or await. If it does and the node needs the
+        store in the meantime, the batch is rolled back.
+
+        Args:
+            caller: Returns the identity of the current task. Updates from other tasks are rejected
+                while the block runs.
+
+        Raises:
+            CrdtError: The batch was rolled back because its block waited.
+            ValueError: The batch exceeds `MAX_BATCH_KEYS` keys or `BYTES_MAX` bytes.
         """
-        self._check_open()
-        if self._attempt is not None:
+        self._check_writable()
+        if self._open_batch is not None:
             yield
             return
-        block = Block()
-        attempt = Attempt(block, caller)
+        # Only this frame holds a strong reference, so the token is freed when the block exits.
+        block = BlockToken()
+        open_batch = OpenBatch(block, caller)
         try:
-            self._begin(attempt)
+            self._begin_batch(open_batch)
             yield
-            self._end(attempt, keeps=True)
+            self._end_batch(open_batch, commit=True)
         except BaseException:
-            self._end(attempt, keeps=False)
+            self._end_batch(open_batch, commit=False)
             raise
 
     @changes(answer=REFUSED)
-    def _begin(self, attempt: Attempt) -> None:
+    def _begin_batch(self, open_batch: OpenBatch) -> None:
         self.settle()
-        attempt.context = self.context
-        attempt.last = self.context._vector.get(self.replica, 0)
-        self._attempt = attempt
+        open_batch.context = self.context
+        open_batch.last = self.context._vector.get(self.replica, 0)
+        self._open_batch = open_batch
 
     @changes(answer=REFUSED)
-    def _end(self, attempt: Attempt, *, keeps: bool) -> None:
-        """Undo the changes of a batch, and let them happen again, as one, if it `keeps` them."""
+    def _end_batch(self, open_batch: OpenBatch, *, commit: bool) -> None:
+        """Roll back the batch's updates and, if `commit` is true, reapply them as one change."""
         writes: list[NewWrite] = []
         removals: list[bytes] = []
-        if keeps:
-            attempt.check()
-            writes, removals = attempt.changes(self.entries)
-        self._undo(attempt)
+        if commit:
+            open_batch.check()
+            writes, removals = open_batch.changes(self.entries)
+        self._roll_back(open_batch)
         if writes or removals:
             self.change(writes, removals, whole=True)
 
     @property
     def in_batch(self) -> bool:
-        """Whether a batch is under way."""
-        return self._attempt is not None
+        """Whether the block of a batch is running."""
+        return self._open_batch is not None
 
-    def _undo(self, attempt: Attempt, *, goes_on: bool = False) -> None:
-        """Undo what a batch has changed so far; to be called again if it is interrupted."""
-        if self._attempt is not attempt:
+    def _roll_back(self, open_batch: OpenBatch, *, keep_open: bool = False) -> None:
+        """Roll back the updates that a batch has made so far. Safe to repeat if interrupted.
+
+        With `keep_open`, the batch stays open in an aborted state, so that later writes in its
+        block fail.
+        """
+        if self._open_batch is not open_batch:
             return
-        if not attempt.waited:
-            change = Change(attempt.context, attempt.last)
-            for key, (entry, removals) in attempt.before.items():
+        if not open_batch.aborted:
+            change = Change(open_batch.context, open_batch.last)
+            for key, (entry, removals) in open_batch.before.items():
                 if entry:
                     change.leaves[key] = entry
                 else:
-                    change.gone.append(key)
+                    change.removed_keys.append(key)
                 if removals:
                     change.removals[key] = removals
-            self._make(change)
-        attempt.waited = goes_on
-        self._attempt = attempt if goes_on else None
+            self._commit(change)
+        open_batch.aborted = keep_open
+        self._open_batch = open_batch if keep_open else None
 
     def abandon_batch(self) -> None:
-        """Roll back a batch in which a program waits, so that the member can write."""
-        if self._attempt is not None:
-            attempt = self._attempt
-            self._undo(attempt)
-            attempt.waited = True
+        """Roll back a batch whose block is waiting, so that the member itself can write."""
+        if self._open_batch is not None:
+            open_batch = self._open_batch
+            self._roll_back(open_batch)
+            open_batch.aborted = True
 
     def work(self) -> None:
-        """The node works: a batch that is under way has waited."""
-        attempt = self._attempt
-        if attempt is not None:
-            self._undo(attempt, goes_on=attempt.block() is not None)
+        """Prepare for the node to use the store, by rolling back any open batch.
 
-    # Local events, which are noted for sending and for saving.
+        A batch can be open at this point only if its block has waited.
+        """
+        open_batch = self._open_batch
+        if open_batch is not None:
+            self._roll_back(open_batch, keep_open=open_batch.block() is not None)
 
-    def write(self, key: bytes, payload: Payload, stamp: int = 0) -> Event:
-        """A local write."""
+    # Local updates, which are recorded for sending and saving.
+
+    def write(self, key: bytes, payload: Payload, stamp: int = 0) -> LocalUpdate:
+        """Write `payload` under a new dot, replacing all live writes of `key`."""
         base, replica, counter = self._base, self.replica, self._last + 1
         log = self.log.get(replica)
         if (
-            base is None  # as after a join
+            base is None  # For example after a join.
             or log is None
-            or self._unfinished is not None
+            or self._pending_change is not None
             or self.frozen
             or self.limits is not None
             or key in self.extra
@@ -321,30 +358,32 @@ class Store(Kernel):
         ):
             return self._write(key, payload, stamp)
         entry = ((stamp, replica, counter, payload),)
-        is_whole = self.context._baseline is NO_BASELINE
-        replaced = () if is_whole else self.entries.get(key, ())
-        event, order = (replica, counter, counter), self.order
-        if self._attempt is not None:
-            self._check_open()
-            if self._attempt is None:  # it was undone just now
+        has_no_baseline = self.context._baseline is NO_BASELINE
+        replaced = () if has_no_baseline else self.entries.get(key, ())
+        span, order = (replica, counter, counter), self.order
+        if self._open_batch is not None:
+            self._check_writable()
+            if self._open_batch is None:
+                # The check above has just rolled the batch back.
                 return self._write(key, payload, stamp)
-            self._attempt.before.setdefault(key, (self.entries.get(key, ()), ()))
+            self._open_batch.before.setdefault(key, (self.entries.get(key, ()), ()))
             self.entries[key] = entry
             self.context._vector[replica] = self._last = counter
             self.hashes.changed[key] = None
             order.note(key)
             self.version += 1
             return entry, counter, base, replaced
-        try:  # the same steps as those of a `Change`, in a third of the time
-            self._unfinished = key, entry, counter, base
+        # This performs the same steps as a `Change`, but is three times faster.
+        try:
+            self._pending_change = key, entry, counter, base
             self.entries[key] = entry
             self.context._vector[replica] = self._last = counter
             log[counter] = key
-            for events in (self.unsaved, self.unsent):
-                if spans := events.get(key):
-                    append(spans, event)
+            for pending in (self.unsaved, self.unsent):
+                if spans := pending.get(key):
+                    append_span(spans, span)
                 else:
-                    events[key] = [event]
+                    pending[key] = [span]
             self.hashes.changed[key] = None
             if key.startswith(INTERNAL_KEY_PREFIX):
                 self.internal[key] = None
@@ -353,20 +392,20 @@ class Store(Kernel):
             self.version += 1
             self.on_write()
             self.on_change(key)
-            self._unfinished = None
+            self._pending_change = None
         except BaseException:
             self.settle()
             raise
         return entry, counter, base, replaced
 
-    def _admit(self, writes: Sequence[NewWrite]) -> None:
-        self._check_open()
+    def _check_writes(self, writes: Sequence[NewWrite]) -> None:
+        self._check_writable()
         if self.limits is not None:
             self.limits.check(self.entries, writes)
 
     @contextmanager
     def unlimited(self) -> Iterator[None]:
-        """Lift the write limits for a block, in which the member writes what the protocol needs."""
+        """Suspend the write limits in a `with` block, for writes that the protocol requires."""
         limits, self.limits = self.limits, None
         try:
             yield
@@ -377,60 +416,62 @@ class Store(Kernel):
         self.guard()
         return self.entries.keys()
 
-    def _check_open(self) -> None:
+    def _check_writable(self) -> None:
         if self.frozen:
             raise self.refusal(
-                "this member has left the cluster: the change would reach no other member"
+                "cannot write: this member has left the cluster, so the change would not replicate"
             )
-        if self._attempt is not None:
-            if self._attempt.block() is None:  # an interrupt came when its end was interrupted
-                self._undo(self._attempt)
+        if self._open_batch is not None:
+            # The block can be gone if a second interrupt hit the cleanup after the first.
+            if self._open_batch.block() is None:
+                self._roll_back(self._open_batch)
             else:
-                self._attempt.check()
+                self._open_batch.check()
 
-    # Changes happen as a whole: see `kernel.py`.
+    # Atomic changes: see `kernel.py`.
 
-    def _make(self, change: Change) -> None:
+    def _commit(self, change: Change) -> None:
         if change.first:
-            self._note_events(change)
-        super()._make(change)
+            self._record_local_dots(change)
+        super()._commit(change)
 
-    def _note_events(self, change: Change) -> None:
-        """Note what a change with local events is for the log, or for the batch under way."""
-        replica, events = self.replica, change.events
+    def _record_local_dots(self, change: Change) -> None:
+        """Fill in the log entries of a local change or, in a batch, save the state for rollback."""
+        replica, new_dots = self.replica, change.new_dots
         for key, ((_, _, counter, _),) in change.leaves.items():
-            events[key] = [(replica, counter, counter)]
-        for counter, key in enumerate(change.gone, change.first + len(events)):
-            events[key] = [(replica, counter, counter)]
+            new_dots[key] = [(replica, counter, counter)]
+        for counter, key in enumerate(change.removed_keys, change.first + len(new_dots)):
+            new_dots[key] = [(replica, counter, counter)]
             change.removals[key] = ((0, replica, counter, REMOVED),)
-        if self._attempt is not None:
-            for key in events:
-                held = self.entries.get(key, ()), self.removals.get(key, ())
-                self._attempt.before.setdefault(key, held)
-            change.events = {}
-        elif change.whole and len(events) > 1:
-            change.batches = [(replica, change.first, change.first + len(events) - 1)]
+        if self._open_batch is not None:
+            for key in new_dots:
+                original = self.entries.get(key, ()), self.removals.get(key, ())
+                self._open_batch.before.setdefault(key, original)
+            change.new_dots = {}
+        elif change.whole and len(new_dots) > 1:
+            change.batches = [(replica, change.first, change.first + len(new_dots) - 1)]
 
     def _apply(self, change: Change) -> None:
         super()._apply(change)
         changed = dict.fromkeys(change.leaves)
-        changed.update(dict.fromkeys(change.gone))
+        changed.update(dict.fromkeys(change.removed_keys))
         if self.removals:
             for key in changed:
                 self.removals.pop(key, None)
         self.removals.update(change.removals)
-        changed.update(dict.fromkeys(change.events))
+        changed.update(dict.fromkeys(change.new_dots))
         self.hashes.changed.update(changed)
-        for key, spans in change.events.items():
+        for key, spans in change.new_dots.items():
             if key.startswith(INTERNAL_KEY_PREFIX):
                 self.internal[key] = None
             if not spans:
-                self.unsaved.setdefault(key, spans)  # an empty one is replaced, and never changed
+                # Sharing the empty list is safe, because it is replaced and never mutated.
+                self.unsaved.setdefault(key, spans)
                 continue
-            add(self.unsaved, key, spans)
+            add_spans(self.unsaved, key, spans)
             if change.first:
-                add(self.unsent, key, spans)
-            self._log(key, spans)
+                add_spans(self.unsent, key, spans)
+            self._append_to_log(key, spans)
         if self.changed_rights is not None and not change.first:
             for key in change.leaves:
                 if self.schema.leaf_type(key) is BoundedCounter:
@@ -438,74 +479,78 @@ class Store(Kernel):
         for replica, first, last in change.batches:
             self.batches.add(replica, first, last)
             self._records.add_batch(replica, first, last)
-        if change.comparison is not None or change.floor is not None:
-            dead = filterfalse(self.shown, maybe_dead(change.leaves))
+        if change.range_sync is not None or change.floor is not None:
+            dead = filterfalse(self.shown, possible_tombstones(change.leaves))
             self.unlogged.update(dict.fromkeys((*dead, *change.removals)))
-        if change.comparison is not None:
-            self.comparer.progress = change.comparison
+        if change.range_sync is not None:
+            self.comparer.progress = change.range_sync
         elif self.comparer.here is not None:
             self.comparer.here.update(changed)
-            self._base = None  # so that each write is noted there
+            # Disable the fast path of `write`, which does not update `comparer.here`.
+            self._base = None
         if change.floor is not None:
             self._floor = union(self._floor, change.floor)
             self._records.floor_changed = True
         self.version += 1
 
-    def _tell(self, change: Change) -> None:
-        if change.first and change.events:
+    def _notify(self, change: Change) -> None:
+        if change.first and change.new_dots:
             self.on_write()
-        for key in change.events:
+        for key in change.new_dots:
             self.on_change(key)
 
-    def _as_change(self, key: bytes, entry: Entry, counter: int, base: Base) -> Change:
+    def _as_change(self, key: bytes, entry: Entry, counter: int, base: BaseContext) -> Change:
         change = super()._as_change(key, entry, counter, base)
-        change.events = {key: [(self.replica, counter, counter)]}
+        change.new_dots = {key: [(self.replica, counter, counter)]}
         return change
 
     def _draft(self) -> Self:
         self.work()
         return super()._draft()
 
-    def _closed(self, key: bytes, spans: list[Span]) -> None:
-        add(self._plan.events, key, spans)
+    def _record_dots(self, key: bytes, spans: list[Span]) -> None:
+        add_spans(self._plan.new_dots, key, spans)
 
-    def _log(self, key: bytes, spans: list[Span]) -> None:
+    def _append_to_log(self, key: bytes, spans: list[Span]) -> None:
         for replica, low, high in spans:
             log = self.log.setdefault(replica, {})
             for counter in range(low, high + 1):
                 log[counter] = key
 
-    def _held(self, key: bytes) -> Entry:
+    def _writes_of(self, key: bytes) -> Entry:
         removals = self.removals.get(key)
         entry = self.entries.get(key, ())
         return tuple(sorted(entry + removals, reverse=True)) if removals else entry
 
-    def _hold(self, key: bytes, entry: Entry) -> None:
+    def _set_writes(self, key: bytes, entry: Entry) -> None:
         removals = tuple(write for write in entry if write[3] is REMOVED)
         if removals:
             self._plan.removals[key] = removals
             entry = tuple(write for write in entry if write[3] is not REMOVED)
-        super()._hold(key, entry)
+        super()._set_writes(key, entry)
 
-    @changes(answer=AT_ONCE)
+    @changes(answer=RUN_INLINE)
     def join(self, fragment: Fragment) -> bool:
-        """Join a message of a peer, which is never a whole state, unless it `lacks_batches`."""
+        """Merge a message from a peer, and return whether anything changed.
+
+        `fragment` must not be a full state. It is ignored if `lacks_batches` is true for it.
+        """
         assert not fragment.complete
         self.work()
         if self.lacks_batches(fragment):
             return False
         self.clock.observe(stamps(fragment))
         if self.comparer.progress is not None:
-            self.comparer.doubt_news(fragment)
+            self.comparer.check_late_writes(fragment)
         return super().join(fragment)
 
     def lacks_batches(self, fragment: Fragment) -> bool:
-        """Whether a message needs a batch of which this replica would lack a part."""
-        lacking = CausalContext(needed(fragment.batches).beyond(self.context))
-        if not lacking:
+        """Return whether merging `fragment` would leave this replica with only part of a batch."""
+        missing = CausalContext(needed(fragment.batches).beyond(self.context))
+        if not missing:
             return False
-        closed = CausalContext(span for _, spans in fragment.events() for span in spans)
-        return not closed.covers(lacking)
+        covered = CausalContext(span for _, spans in fragment.events() for span in spans)
+        return not covered.covers(missing)
 
     def _join_leaves(self, fragment: Fragment) -> bool:
         self._plan.batches = [
@@ -515,52 +560,58 @@ class Store(Kernel):
         ]
         return super()._join_leaves(fragment)
 
-    def _forget(self, key: bytes) -> None:
+    def _drop_extra(self, key: bytes) -> None:
         if key not in self.extra or not has_compact_record(self, key):
-            add(self.unsaved, key, [])  # its record on disk has to shrink, or to go
-        super()._forget(key)
+            # The key's record on disk must be rewritten without the context, or deleted.
+            add_spans(self.unsaved, key, [])
+        super()._drop_extra(key)
         if key in self.hashes.hidden:
             self.hashes.changed[key] = None
 
     def take_unsent(self) -> dict[bytes, tuple[Span, ...]]:
-        """The local events since the last call, by key."""
+        """Return the dots of the local updates since the previous call, by key."""
         self.work()
         self.settle()
         unsent, self.unsent = self.unsent, {}
         return {key: tuple(spans) for key, spans in unsent.items()}
 
-    # The log is cut, and a replica that lacks what was cut compares all keys.
+    # Log truncation. A replica that is missing truncated updates falls back to range sync.
 
     def cut(self, stable: CausalContext) -> bool:
-        """Forget `CUT_AT_ONCE` events that every replica has seen, with the tombstones that they
-        leave; whether there are more.
+        """Truncate up to `CUT_AT_ONCE` dots from the log, and collect the tombstones they leave.
 
-        `stable` has to be causally stable: every replica has seen these events, and this one has
-        every event that another made before it had seen them.
+        Args:
+            stable: A causally stable context: every replica has seen these updates, and this
+                replica has seen all updates that are concurrent with them.
+
+        Returns:
+            Whether there is more to truncate.
         """
-        if self._attempt is not None:
+        if self._open_batch is not None:
             self.work()
-            return False  # `stable` may have events that have not happened
+            # `stable` may contain uncommitted dots of the batch.
+            return False
         self.settle()
         self.batches.settle(stable)
-        room = CUT_AT_ONCE
+        budget = CUT_AT_ONCE
         for replica, low, high in CausalContext(stable.beyond(self._floor)).spans():
             if high > stable.seen(replica):
-                continue  # beyond a gap
-            log, last = self.log.get(replica), min(high, low + room - 1)
+                # Only the dots before the first gap can be truncated.
+                continue
+            log, last = self.log.get(replica), min(high, low + budget - 1)
             for counter in range(low, last + 1):
                 key = log.pop(counter, None) if log else None
                 if key is not None:
                     self.history.append((replica, counter, key))
-                    self._tidy(key, stable)
+                    self._collect_key(key, stable)
                     if key in self.batches and (first := self.batches.cut(key, replica, counter)):
                         self._records.delete_batch(replica, first)
             if not log:
                 self.log.pop(replica, None)
             self._floor.add_span(replica, low, last)
             self._records.delete_log_entries((replica, low, last))
-            room -= last - low + 1
-            if not room:
+            budget -= last - low + 1
+            if not budget:
                 return True
         baseline = self.context.baseline
         if self._floor.baseline is not baseline and stable.baseline is baseline:
@@ -569,19 +620,19 @@ class Store(Kernel):
             return False
         if not stable.covers(self._floor):
             return False
-        for _ in range(min(room, len(self.unlogged))):
-            self._tidy(self.unlogged.popitem()[0], stable)
+        for _ in range(min(budget, len(self.unlogged))):
+            self._collect_key(self.unlogged.popitem()[0], stable)
         return bool(self.unlogged)
 
     @property
     def stable(self) -> CausalContext:
-        """The events that all replicas have seen, as far as the log was cut. Never changed."""
+        """A copy of the log's low-water mark: the truncated dots, which all replicas have seen."""
         return self._floor.copy()
 
     # Baselines.
 
     def learn_baseline(self, baseline: Baseline) -> None:
-        """Read messages that stand on this baseline from now on."""
+        """Remember `baseline`, so that messages encoded relative to it can be decoded."""
         self.baselines.pop(baseline.id, None)
         self.baselines[baseline.id] = baseline
         for old in list(self.baselines)[:-BASELINES_MAX]:
@@ -589,32 +640,35 @@ class Store(Kernel):
                 del self.baselines[old]
 
     def stand_on(self, baseline: Baseline) -> bool:
-        """Let the context stand on this baseline; False when it lacks some of its events."""
+        """Rebase the context onto `baseline`. Return False if the context does not cover it."""
         draft = self._draft()
         if not draft.context.stand_on(baseline):
             return False
-        self._accept(draft)
+        self._commit_draft(draft)
         self.learn_baseline(baseline)
         return True
 
     def read(self, data: bytes) -> Fragment:
-        """A message of another store; `LacksBaseline` when its baseline is needed before, and
-        `CrdtError` when it is malformed.
+        """Decode an untrusted message from another store.
+
+        Raises:
+            LacksBaseline: The message refers to a baseline that must be fetched first.
+            CrdtError: The message is malformed.
         """
         wanted = baseline_of(data)
         if wanted and wanted not in self.baselines:
-            raise LacksBaseline("a message that stands on an unknown baseline")
+            raise LacksBaseline("cannot decode a message that refers to an unknown baseline")
         return decode_message(data, self.baselines[wanted] if wanted else NO_BASELINE)
 
-    # Writes with a time to live: see `expiry.py`.
+    # Expiry (TTL): see `expiry.py`.
 
     def will_end(self, key: bytes, end: int) -> None:
-        """The next local write of this key ends then."""
-        self._check_open()
+        """Announce that the next local write to `key` expires at `end`."""
+        self._check_writable()
         super().will_end(key, end)
 
-    def _hidden_by_time(self, key: bytes) -> None:
-        super()._hidden_by_time(key)
+    def _on_expiry_change(self, key: bytes) -> None:
+        super()._on_expiry_change(key)
         self.hashes.changed[key] = self.ended[key] = None
         if key.startswith(INTERNAL_KEY_PREFIX):
             self.internal[key] = None
@@ -628,56 +682,63 @@ class Store(Kernel):
         certain: int = MAX_TIMESTAMP,
         doubted: CausalContext = NOTHING,
     ) -> bool:
-        """Drop the writes of a key that have ended, without an event, because every replica does so
-        by itself; whether none is left. Unless `at_once`, those stay that some replica may not have
-        seen: it would take them for removed, even if they have not ended by its clock. Also those
-        that end after the time that it is for `certain`, and those that are `doubted`.
+        """Drop the expired writes of `key`. This creates no dot, since every replica does the same.
+
+        Args:
+            key: The key to clean up.
+            at_once: Also drop writes that some replica may not have seen. Such a replica would
+                treat them as removed, even if they have not expired by its own clock.
+            certain: The latest confirmed time, in nanoseconds. Writes that expire later are kept.
+            doubted: The dots of writes that must be kept regardless.
+
+        Returns:
+            Whether the key has no expired writes left.
         """
         entry = self.entries.get(key, ())
-        ended = [write for write in entry if type(write[3]) is Ended]
+        expired = [write for write in entry if type(write[3]) is Expired]
         dropped = [
             write
-            for write in ended
+            for write in expired
             if (at_once or write[1:3] in self._floor)
             and write[3].end * TENTH <= certain
             and write[1:3] not in doubted
         ]
         if dropped:
-            add(self.unsaved, key, [])
+            add_spans(self.unsaved, key, [])
             self.hashes.changed[key] = None
-            left = tuple(write for write in entry if write not in dropped)
-            if left:
-                self.entries[key] = left
+            remaining = tuple(write for write in entry if write not in dropped)
+            if remaining:
+                self.entries[key] = remaining
             else:
                 del self.entries[key]
-            self._tidy(key, self._floor)
+            self._collect_key(key, self._floor)
             if key not in self.entries:
                 self.hashes.forget(key)
             if key.startswith(INTERNAL_KEY_PREFIX):
                 self.internal[key] = None
-        if len(dropped) < len(ended):
+        if len(dropped) < len(expired):
             return False
         self.ends.hidden.pop(key, None)
         return True
 
-    def _tidy(self, key: bytes, stable: CausalContext) -> None:
-        """Drop what is left of the dead writes of a key, if all of it is stable."""
+    def _collect_key(self, key: bytes, stable: CausalContext) -> None:
+        """Garbage-collect the extra context, removals and tombstone of `key` if stable."""
         if key in self.extra:
             self.prune((key,))
         if key in self.removals:
-            left = tuple(write for write in self.removals[key] if write[1:3] not in stable)
-            if left:
-                self.removals[key] = left
+            remaining = tuple(write for write in self.removals[key] if write[1:3] not in stable)
+            if remaining:
+                self.removals[key] = remaining
                 return
             del self.removals[key]
             self.hashes.changed[key] = None
-            add(self.unsaved, key, [])
+            add_spans(self.unsaved, key, [])
         entry = self.entries.get(key)
         if (
             entry
             and key not in self.extra
             and not self.shown(key)
-            and lasting(entry) is entry  # what has ended may be shown again: see `drop_ended`
+            and lasting(entry) is entry  # Expired writes can reappear; see `drop_ended`.
             and stable.covers(dots(entry))
         ):
             if self.lanes is not None and self.schema.leaf_type(key) is PNCounter:
@@ -687,42 +748,51 @@ class Store(Kernel):
                 return
             del self.entries[key]
             self.hashes.changed[key] = None
-            add(self.unsaved, key, [])
+            add_spans(self.unsaved, key, [])
 
     def remove_tombstones(self, keys: Iterable[bytes]) -> None:
-        """Remove those of these counter parts that are reset completely."""
+        """Remove the counter parts among `keys` that are fully reset."""
         reset = [key for key in keys if key in self.entries and not self.shown(key)]
         if reset:
             self.change((), reset)
 
-    # What a peer lacks.
+    # Computing and encoding what a peer is missing.
 
     def missing(self, theirs: CausalContext) -> Missing:
-        """The keys and events that a peer with the context `theirs` lacks, or the first of them."""
+        """Return the keys and dots that a peer with context `theirs` is missing, up to a limit."""
         self.work()
         return self.batches.missing(self.context, theirs)
 
     def position(self, seen: CausalContext) -> bytes:
-        """What was seen until now, for `changed_since` of this store."""
+        """Encode `seen` as a position token for this store's `changed_since`."""
         return encode(STORE, Fragment({}, seen), based=True)
 
     def changed_since(self, position: bytes, most: int) -> list[bytes] | None:
-        """The keys that have changed since a position, in the order of their last changes by the
-        same replica; None if they are more than `most`, or not known any more. `CrdtError` for
-        bytes that are not a position.
+        """Return the keys that have changed since `position`.
+
+        Args:
+            position: A token from `position`.
+            most: The maximum number of keys.
+
+        Returns:
+            The keys, ordered by their latest change for each replica. None if there are more than
+            `most` keys, or if the history no longer reaches back to `position`.
+
+        Raises:
+            CrdtError: `position` is malformed.
         """
         try:
             seen = self.read(position).known
         except LacksBaseline:
             return None
         changed: dict[bytes, None] = {}
-        cut = {(replica, counter): key for replica, counter, key in self.history}
+        truncated = {(replica, counter): key for replica, counter, key in self.history}
         for replica, low, high in self.context.beyond(seen):
             log = self.log.get(replica, {})
-            if high - low >= len(log) + len(cut):
+            if high - low >= len(log) + len(truncated):
                 return None
             for counter in range(low, high + 1):
-                key = log.get(counter) or cut.get((replica, counter))
+                key = log.get(counter) or truncated.get((replica, counter))
                 if key is None:
                     return None
                 changed.pop(key, None)
@@ -732,91 +802,103 @@ class Store(Kernel):
         return list(changed)
 
     def is_behind(self, theirs: CausalContext) -> bool:
-        """Whether a peer with the context `theirs` lacks events that are not in the log any more.
-        Then `missing` cannot help, and the peer has to compare all keys.
+        """Return whether a peer with context `theirs` is missing updates that have been truncated.
+
+        If so, `missing` cannot be used, and the peer needs a range sync.
         """
         return bool(self._floor.common(CausalContext(self.context.beyond(theirs))))
 
     def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, Mark]:
-        """A key as it is now, to be sent as the whole effect of these of its events."""
-        entry = self._held(key)
+        """Return the current state of `key`, to be sent as the effect of the dots `spans`."""
+        entry = self._writes_of(key)
         if (
             len(entry) == len(spans) == 1
             and entry[0][1:3] == spans[0][:2]
             and (spans[0][1] == spans[0][2])
-        ):  # the usual case: the one event is the one write
+        ):
+            # In the common case, the only requested dot is the only live write.
             spans = ()
         ahead = self.extra.get(key)
         if not spans and not ahead:
-            return entry, NO_MARK
-        slots = tuple(CausalContext(spans).beyond(dots(entry))) if spans else ()
-        return entry, Mark(slots, self._beyond(ahead) if ahead else NOTHING)
+            return entry, NO_KEY_CONTEXT
+        covered = tuple(CausalContext(spans).beyond(dots(entry))) if spans else ()
+        return entry, Mark(covered, self._beyond_context(ahead) if ahead else NOTHING)
 
-    def _beyond(self, ahead: CausalContext) -> CausalContext:
-        """What an extra context has beyond that of all keys: many keys in a row share it."""
-        version, known, beyond = self._ahead
+    def _beyond_context(self, ahead: CausalContext) -> CausalContext:
+        """Return the part of `ahead` that exceeds the main context.
+
+        The last result is cached, because consecutive keys often share an extra context.
+        """
+        version, known, beyond = self._beyond_cache
         if version != self.version or known is not ahead:
             beyond = ahead.ahead_of(self.context)
-            self._ahead = self.version, ahead, beyond
+            self._beyond_cache = self.version, ahead, beyond
         return beyond
 
     def fragments(
         self, keys: Mapping[bytes, tuple[Span, ...]], size: int, *, compared: bool = False
     ) -> Iterator[tuple[list[bytes], bytes]]:
-        """Messages of about `size` bytes with these keys, each with the events that it closes; and
-        the keys that are in each. Those of a batch are in one, however large, unless the messages
-        are for a replica that compares all keys.
+        """Encode `keys` into messages, and yield each message with the keys it contains.
+
+        Args:
+            keys: The keys to send, each with the dots that it covers.
+            size: The target size of a message in bytes. The keys of a batch share a message even if
+                that exceeds `size`.
+            compared: The messages are for a range sync, so batches need not be kept together.
         """
         self.work()
         groups, listed = [[key] for key in keys], dict[bytes, list[Span]]()
         if not compared:
             touched = {
-                key: closing(*self.leaf(key, keys[key])) for key in keys if key in self.batches
+                key: covered_dots(*self.leaf(key, keys[key])) for key in keys if key in self.batches
             }
             if touched:
                 groups = [[key] for key in keys if key not in touched]
-                together, listed = self.batches.arrange(touched)
-                groups += together
+                batch_groups, listed = self.batches.group_keys(touched)
+                groups += batch_groups
         always = self.batches.latest() if compared else self.batches.unclear()
-        at, number = 0, 16
-        while at < len(groups):
-            part = groups[at : at + number]
-            some = [*chain.from_iterable(part)]
-            entries, marks = self._leaves(some, keys)
-            needed = [batch for key in some for batch in listed.get(key, ())] if listed else []
-            batches = sorted({*always, *needed})
-            fragment = Fragment(entries, self.context, marks, batches=batches)
+        start, count = 0, 16
+        while start < len(groups):
+            selected = groups[start : start + count]
+            message_keys = [*chain.from_iterable(selected)]
+            entries, key_contexts = self._gather_leaves(message_keys, keys)
+            required = (
+                [batch for key in message_keys for batch in listed.get(key, ())] if listed else []
+            )
+            batches = sorted({*always, *required})
+            fragment = Fragment(entries, self.context, key_contexts, batches=batches)
             data = encode(STORE, fragment, based=True)
-            fitting = max(1, len(part) * size // len(data))  # as many would fill it
-            if len(data) > size and len(part) > 1:
-                number = min(fitting, len(part) - 1)
+            # Estimate how many groups would fill a message.
+            capacity = max(1, len(selected) * size // len(data))
+            if len(data) > size and len(selected) > 1:
+                count = min(capacity, len(selected) - 1)
                 continue
-            if len(data) > MESSAGE_BYTES_MAX and len(some) > 1:
-                groups[at : at + 1] = [[key] for key in some]
+            if len(data) > MAX_MESSAGE_BYTES and len(message_keys) > 1:
+                groups[start : start + 1] = [[key] for key in message_keys]
                 listed = {key: batches for key, batches in listed.items() if key not in entries}
                 continue
-            yield some, data
-            # A little less than would fill the next one: if it is too large, it is made again.
-            at, number = at + len(part), max(1, fitting - fitting // 16)
+            yield message_keys, data
+            # Aim slightly low, because a message that turns out too large must be encoded again.
+            start, count = start + len(selected), max(1, capacity - capacity // 16)
 
-    def _leaves(
-        self, keys: Sequence[bytes], events: Mapping[bytes, tuple[Span, ...]]
+    def _gather_leaves(
+        self, keys: Sequence[bytes], dots_by_key: Mapping[bytes, tuple[Span, ...]]
     ) -> tuple[dict[bytes, Entry], dict[bytes, Mark]]:
-        """The entries and the marks of a message with these keys."""
+        """Return the entries and per-key contexts of a message that contains `keys`."""
         entries = dict(zip(keys, map(self.entries.get, keys, repeat(())), strict=True))
-        marks: dict[bytes, Mark] = {}
+        key_contexts: dict[bytes, Mark] = {}
         removals, extra = self.removals, self.extra
         for key in keys:
-            if events[key] or key in removals or key in extra or not entries[key]:
-                entries[key], mark = self.leaf(key, events[key])
-                if mark != NO_MARK or not entries[key]:
-                    marks[key] = mark
+            if dots_by_key[key] or key in removals or key in extra or not entries[key]:
+                entries[key], key_context = self.leaf(key, dots_by_key[key])
+                if key_context != NO_KEY_CONTEXT or not entries[key]:
+                    key_contexts[key] = key_context
                 if not entries[key]:
                     del entries[key]
-        return entries, marks
+        return entries, key_contexts
 
     def summary(self) -> bytes:
-        """A message without leaves: this replica's context."""
+        """Encode this replica's context as a message without leaves."""
         self.work()
         if self._summary[0] != self.version:
             seen = encode(STORE, Fragment({}, self.context), based=True)
@@ -824,31 +906,35 @@ class Store(Kernel):
         return self._summary[1]
 
     def outline(self) -> bytes:
-        """The same for a replica that compares all keys: it has to learn of the latest batches."""
+        """Encode the context and the latest batches, both of which a range sync client needs."""
         latest = self.batches.latest()
         if not latest:
             return self.summary()
         return encode(STORE, Fragment({}, self.context, batches=latest), based=True)
 
     def digest(self) -> str:
-        """A hash, in hex, of all visible leaves and the context: equal exactly when these are.
+        """Return a hex digest of all visible leaves and the causal context.
 
-        Extra contexts do not count: when a replica is lost with its last events, some peers keep an
-        extra context of them for ever, and others never get one.
+        Extra contexts are excluded. When a replica is lost along with its last updates, some peers
+        retain an extra context for those updates forever, while other peers never get one.
         """
         both = self.hashes.combined().to_bytes(16, "big") + self.context.fingerprint()
         return blake2b(both, digest_size=16).hexdigest()
 
-    # Durability.
+    # Persistence: see `store_records.py`.
 
     @property
     def is_unsaved(self) -> bool:
-        """Whether `take_records` would give any."""
+        """Whether `take_records` would return any records."""
         return bool(self.unsaved) or self._records.floor_changed
 
     def take_records(self, prefix: bytes = b"") -> list[Record]:
-        """The changes since the last call, as records for `load` whose keys have this prefix. The
-        caller has to save them in one transaction.
+        """Return the changes since the previous call as disk records, for use with `load`.
+
+        The caller must save all the records in a single transaction.
+
+        Args:
+            prefix: Prepended to the key of every record.
         """
         self.work()
         self.settle()
@@ -863,13 +949,19 @@ class Store(Kernel):
         return self._records._to_delete
 
     def discard_records(self) -> None:
-        """Drop the records that `take_records` would give, for a node without a disk."""
+        """Drop the pending records without building them. For nodes that have no disk."""
         self._records.discard()
 
-    @changes(answer=AT_ONCE)
+    @changes(answer=RUN_INLINE)
     def load(self, records: Mapping[bytes, bytes], prefix: bytes = b"") -> None:
-        """Load the state that an earlier run saved, in the records whose keys have this prefix.
-        `CrdtError`, and nothing changes, when they are malformed.
+        """Restore the state that an earlier process saved.
+
+        Args:
+            records: The saved records by key.
+            prefix: The prefix that was passed to `take_records`. Other records are ignored.
+
+        Raises:
+            CrdtError: The records are malformed. No data is loaded.
         """
         self._records.load(records, prefix)
         self.prune()

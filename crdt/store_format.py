@@ -1,4 +1,4 @@
-"""How a store names its leaves, its messages, and its records on a disk."""
+"""The formats of a store's keys, messages and disk records."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import compress, repeat
 from operator import add, gt, is_, itemgetter, not_
 from typing import Any
 
-from .batch import EVENTS_MAX
+from .batch import MAX_BATCH_KEYS
 from .codec import FORMAT, decode, encode, require, require_ints, unpack_payloads
 from .context import NO_BASELINE, Baseline, CausalContext, Dot, Span
 from .errors import CrdtError
@@ -19,44 +19,44 @@ from .keys import close, decode_key, encode_key, escape, split
 from .paths import check, leaf_type, walk
 from .range_sync import RangeContext
 from .replicated import Replicated
-from .schema import TYPES, Kind, Leaves
+from .schema import TYPES, Kind, Schema
 from .values import REMOVED, pack, unpack, unpack_all
 
 STORE = 0
-"""The kind of a store's fragments; those of the types are greater."""
+"""The kind of a store's fragments. The kinds of the CRDT types start at 1."""
 
 INTERNAL = "\0coterie "
-"""The beginning of the names under which a node keeps what is not for its users."""
+"""The prefix of the names that a node reserves for its own data."""
 
 INTERNAL_KEY_PREFIX = escape(encode_key(INTERNAL))
 """The prefix of every key that belongs to an internal name."""
 
 FRAGMENT_EVENTS_MAX = 2**20
-"""The greatest number of events that a message may close. Each becomes an entry of the receiver's
-log, and a few bytes could name more than fit into memory.
+"""Maximum number of dead dots that one message may cover. Each dot becomes an entry in the
+receiver's log, and a few bytes could otherwise describe more dots than fit in memory.
 """
 
-CHECKED = 1024
-"""The size of the cache of untrusted keys that were found valid: a key that is written often also
-arrives often. A key has 16 KiB or little more, so the memory is bounded too.
+VALID_KEY_CACHE_SIZE = 1024
+"""Number of validated keys to cache, since frequently written keys also arrive frequently. A key is
+at most slightly over 16 KiB, which bounds the cache's memory.
 """
 
 
-PARSED = 64
-"""The keys that are kept parsed: each of a thousand readers asks for the one that has changed."""
+PARSED_KEY_CACHE_SIZE = 64
+"""Number of parsed keys to cache. Thousands of subscribers may parse the same changed key."""
 
 
-class Names(Leaves):
-    """Those of a store: a key is a path whose first step has any type."""
+class StoreSchema(Schema):
+    """The schema of a store: each key is a path whose first step can have any type."""
 
     INSIDE = TYPES
 
-    leaf_type = staticmethod(leaf_type)  # type: ignore[assignment]  # one call less for each key
+    leaf_type = staticmethod(leaf_type)  # type: ignore[assignment]  # saves a call per key
 
     @staticmethod
-    @lru_cache(CHECKED)
+    @lru_cache(VALID_KEY_CACHE_SIZE)
     def check_key(key: bytes) -> Kind:
-        """The type of the leaf under an untrusted key; `CrdtError` when the key is malformed."""
+        """Validate an untrusted key and return its leaf's type. Raises `CrdtError` if malformed."""
         parse_key(key)
         return check(key, TYPES)
 
@@ -64,194 +64,225 @@ class Names(Leaves):
     def checked(
         cls, keys: Sequence[bytes], stamps: Sequence[int], payloads: Sequence[Payload]
     ) -> Sequence[Payload]:
-        """The normalised payloads of untrusted writes; `CrdtError` when a key, stamp or payload is
-        malformed.
+        """Validate untrusted writes, and return their normalized payloads.
+
+        Consecutive writes to the same value are validated in bulk. Raises `CrdtError` if a key,
+        timestamp or payload is malformed.
         """
-        normal: list[Payload] = []
-        while (at := len(normal)) < len(keys):
-            end = at + 1
-            if payloads[at] is REMOVED and not stamps[at]:
-                cls.check_key(keys[at])
-                normal.append(REMOVED)
+        normalized: list[Payload] = []
+        while (start := len(normalized)) < len(keys):
+            end = start + 1
+            if payloads[start] is REMOVED and not stamps[start]:
+                cls.check_key(keys[start])
+                normalized.append(REMOVED)
                 continue
-            _, kind, section = parse_key(keys[at])
-            if kind.INSIDE:  # the rest of the path has types of its own
-                leaf = cls.check_key(keys[at])
-                leaf.check_stamp(stamps[at])
-                normal.append(leaf.check_payload(payloads[at]))
+            _, kind, section = parse_key(keys[start])
+            if kind.INSIDE:
+                # Nested values can differ in type, so validate their writes individually.
+                leaf = cls.check_key(keys[start])
+                leaf.check_stamp(stamps[start])
+                normalized.append(leaf.check_payload(payloads[start]))
                 continue
-            if not at and _are_writes_of(section, keys, payloads):
+            if not start and _all_writes_in_section(section, keys, payloads):
                 end = len(keys)
             while (
                 end < len(keys) and keys[end].startswith(section) and payloads[end] is not REMOVED
             ):
                 end += 1
-            leaves = [*map(itemgetter(slice(len(section), None)), keys[at:end])]
-            normal += kind.checked(leaves, stamps[at:end], payloads[at:end])
-        return normal
+            leaves = [*map(itemgetter(slice(len(section), None)), keys[start:end])]
+            normalized += kind.checked(leaves, stamps[start:end], payloads[start:end])
+        return normalized
 
 
-def _are_writes_of(section: bytes, keys: Sequence[bytes], payloads: Sequence[Payload]) -> bool:
-    """Whether all keys are of one value, and none is removed: much data mostly is so."""
-    is_one = min(keys).startswith(section) and max(keys).startswith(section)
-    return is_one and not any(map(is_, payloads, repeat(REMOVED)))
+def _all_writes_in_section(
+    section: bytes, keys: Sequence[bytes], payloads: Sequence[Payload]
+) -> bool:
+    """Return whether all keys are in `section` and none is removed, as is usual for bulk data."""
+    same_section = min(keys).startswith(section) and max(keys).startswith(section)
+    return same_section and not any(map(is_, payloads, repeat(REMOVED)))
 
 
-@lru_cache(PARSED)
+@lru_cache(PARSED_KEY_CACHE_SIZE)
 def parse_key(key: bytes) -> tuple[str, type[Replicated], bytes]:
-    """The name and the type of the value that a store's key belongs to, and its section;
-    `CrdtError` when the key is malformed.
+    """Return the name, type and section of the top-level value that `key` belongs to.
+
+    Raises `CrdtError` if the key is malformed.
     """
     step = next(walk(key, TYPES), None)
     name = decode_key(step.name) if step else b""
     if step is None or not isinstance(name, str):
-        raise CrdtError("malformed key of a store")
+        raise CrdtError("malformed store key")
     return name, TYPES[step.kind.KIND], key[: step.end]
 
 
 def decode_fragment(data: bytes, baseline: Baseline = NO_BASELINE) -> Fragment:
-    """An untrusted message of a store, which may stand on this baseline; `CrdtError` when it is
-    malformed.
+    """Decode an untrusted store message, which may be encoded relative to `baseline`.
+
+    Raises `CrdtError` if the message is malformed.
     """
-    fragment = decode(data, {STORE: Names}, baseline)[1]
-    slots = (span for mark in fragment.marks.values() for span in mark.slots)
-    if sum(high - low + 1 for _, low, high in slots) > FRAGMENT_EVENTS_MAX:
-        raise CrdtError("a message that closes more events than a replica could log")
+    fragment = decode(data, {STORE: StoreSchema}, baseline)[1]
+    covered = (span for key_context in fragment.marks.values() for span in key_context.covered)
+    if sum(high - low + 1 for _, low, high in covered) > FRAGMENT_EVENTS_MAX:
+        raise CrdtError(f"message covers too many dots: the limit is {FRAGMENT_EVENTS_MAX}")
     return fragment
 
 
-DECODED = 32
-"""The messages that are kept decoded, of those that fit into a datagram: several members send the
-same one at about the same time, and many members of one simulation receive it.
+MESSAGE_CACHE_SIZE = 32
+"""Number of decoded datagram-sized messages to cache. Several members often send the same message
+at about the same time, and in a simulation many members receive it.
 """
 
 DECODED_BYTES = 1500
 
-_decoded = lru_cache(DECODED)(decode_fragment)  # fragments are never written to
+# Sharing the results is safe, because fragments are never mutated.
+_decode_cached = lru_cache(MESSAGE_CACHE_SIZE)(decode_fragment)
 
 
 def decode_message(data: bytes, baseline: Baseline) -> Fragment:
-    """The same; one that came just before need not be decoded again."""
-    return (_decoded if len(data) <= DECODED_BYTES else decode_fragment)(data, baseline)
+    """Decode a message like `decode_fragment`, but cache the results for small messages."""
+    return (_decode_cached if len(data) <= DECODED_BYTES else decode_fragment)(data, baseline)
 
 
-CONTEXT, LEAF, SLOT, FLOOR, BATCH, RANGE = b"c", b"k", b"s", b"f", b"t", b"r"
-BASELINE, MARK = b"b", b"m"
-"""The first bytes of the keys of records."""
+CONTEXT_RECORD, LEAF_RECORD, LOG_RECORD, FLOOR_RECORD, BATCH_RECORD, RANGE_RECORD = (
+    b"c",
+    b"k",
+    b"s",
+    b"f",
+    b"t",
+    b"r",
+)
+BASELINE_RECORD, BASELINE_HASH_RECORD = b"b", b"m"
+"""The first byte of a record's key identifies the type of the record."""
 
-ONE = b"\x04"
-"""The first byte of the record of a leaf with one write, and no extra context but that of its
-`RANGE`. That of all others is a fragment."""
+COMPACT_LEAF_TAG = b"\x04"
+"""The first byte of a compact leaf record, which holds a single write. Such a leaf has no extra
+context, except possibly from a range record. All other leaf records are encoded fragments.
+"""
 
 Record = tuple[bytes, bytes | None]
-"""A durable record: key and value; None deletes."""
+"""A disk record as (key, value). A value of None deletes the record."""
 
-DECODED_TOGETHER = 4096
-"""The records that are decoded at a time when a store is loaded: with more, the memory that this
-takes for a moment is not given back."""
+LOAD_SLICE_RECORDS = 4096
+"""Number of records to decode at a time while loading. With larger slices, the temporary memory is
+not returned to the operating system.
+"""
 
-REMEDY = "Move the data directory away: a member with a new one gets the data from the others"
+CORRUPTION_REMEDY = (
+    "Move the data directory aside; the member will then fetch the data from other members"
+)
 
 
-def event_records(events: Iterable[Span], key: bytes | None) -> list[Record]:
-    """The records that these events are of a key; None deletes them."""
+def log_records(spans: Iterable[Span], key: bytes | None) -> list[Record]:
+    """Return the log records that map the dots in `spans` to `key`. None deletes them."""
     records: list[Record] = []
-    for replica, low, high in events:
-        start = _events_of(replica, SLOT)
-        records += [(start + at.to_bytes(8, "big"), key) for at in range(low, high + 1)]
+    for replica, low, high in spans:
+        start = _dot_record_prefix(replica, LOG_RECORD)
+        records += [(start + counter.to_bytes(8, "big"), key) for counter in range(low, high + 1)]
     return records
 
 
 def baseline_records(baseline: Baseline) -> list[Record]:
-    """The records of a baseline: its events, and its hash, which takes long to work out."""
-    data, mark = encode(STORE, Fragment({}, CausalContext(baseline=baseline))), baseline.mark
-    return [(BASELINE, data), (MARK, _mark_record(mark.to_bytes(16, "big"), data))]
+    """Return the records of a baseline: its dots, and its hash, which is slow to recompute."""
+    data, checksum = (
+        encode(STORE, Fragment({}, CausalContext(baseline=baseline))),
+        baseline.checksum,
+    )
+    return [
+        (BASELINE_RECORD, data),
+        (BASELINE_HASH_RECORD, _baseline_hash_record(checksum.to_bytes(16, "big"), data)),
+    ]
 
 
-def _mark_record(mark: bytes, baseline: bytes) -> bytes:
-    """The hash of a baseline, with a check: release 0.2.0 replaces the baseline, and not this."""
-    return mark + blake2b(baseline, key=mark, digest_size=16).digest()
+def _baseline_hash_record(baseline_hash: bytes, baseline: bytes) -> bytes:
+    """Append a checksum that binds a baseline's hash to the encoded baseline.
+
+    Release 0.2.0 replaces the baseline record without updating the hash record. The checksum
+    detects such a stale hash.
+    """
+    return baseline_hash + blake2b(baseline, key=baseline_hash, digest_size=16).digest()
 
 
-def read_baseline(data: bytes, marked: bytes) -> Baseline:
-    """The baseline in its `baseline_records`; `CrdtError` when they are malformed."""
-    if marked != _mark_record(marked[:16], data):
+def read_baseline(data: bytes, hash_record: bytes) -> Baseline:
+    """Decode the output of `baseline_records`. Raises `CrdtError` if it is malformed."""
+    if hash_record != _baseline_hash_record(hash_record[:16], data):
         return decode_fragment(data).known.as_baseline()
-    _, replicas, _, spans, *_ = unpack(data[1:])  # each replica has one span, which begins with 1
+    # In a baseline, each replica has exactly one span, which starts at 1.
+    _, replicas, _, spans, *_ = unpack(data[1:])
     vector = dict(zip(replicas, map(add, spans[1::3], spans[2::3]), strict=True))
-    return Baseline(vector, int.from_bytes(marked[:16], "big"))
+    return Baseline(vector, int.from_bytes(hash_record[:16], "big"))
 
 
-def range_record(taken: Fragment) -> bytes:
-    """The record of a range that was taken over: its context, and the counters of its writes by
-    replica. It names no key, which could be erased.
+def range_record(adopted: Fragment) -> bytes:
+    """Encode the record of an adopted key range: its context, and its writes' counters by replica.
+
+    The record contains no keys, because a key may have to be erased later.
     """
     counters: dict[str, list[int]] = {}
-    for ((_, replica, counter, _),) in taken.entries.values():
+    for ((_, replica, counter, _),) in adopted.entries.values():
         counters.setdefault(replica, []).append(counter)
-    return pack([encode(STORE, Fragment({}, taken.known)), counters])
+    return pack([encode(STORE, Fragment({}, adopted.known)), counters])
 
 
-def batch_record(replica: str, first: int) -> bytes:
-    """The key of the record of a batch."""
-    return _events_of(replica, BATCH) + first.to_bytes(8, "big")
+def batch_record_key(replica: str, first: int) -> bytes:
+    """Return the key of the record for `replica`'s batch that starts at `first`."""
+    return _dot_record_prefix(replica, BATCH_RECORD) + first.to_bytes(8, "big")
 
 
 @lru_cache(1024)
-def _events_of(replica: str, kind: bytes) -> bytes:
-    """The beginning of all records of a kind for the events of a replica."""
+def _dot_record_prefix(replica: str, kind: bytes) -> bytes:
+    """Return the key prefix of all records of type `kind` for the dots of `replica`."""
     return kind + close(replica.encode())
 
 
-def _parse_event(record: bytes) -> Dot:
+def _parse_dot_record(record: bytes) -> Dot:
     return _replica_of(record[:-8]), int.from_bytes(record[-8:], "big")
 
 
 @lru_cache(1024)
-def _replica_of(events: bytes) -> str:
-    """The replica of the records of events that begin so; `CrdtError` for other ones."""
-    replica, end = split(events, 1)
+def _replica_of(prefix: bytes) -> str:
+    """Return the replica named in a record key prefix. Raises `CrdtError` if it is malformed."""
+    replica, end = split(prefix, 1)
     try:
         name = replica.decode()
     except UnicodeDecodeError:
         name = ""
-    if not name or end != len(events):
-        raise CrdtError("malformed record of an event")
+    if not name or end != len(prefix):
+        raise CrdtError("malformed log record")
     return name
 
 
-class Saved:
-    """The state that records have."""
+class SavedState:
+    """The state of a store as decoded from its records."""
 
     def __init__(self) -> None:
         self.context = CausalContext()
         self.floor = CausalContext()
-        """The events that are in no log any more."""
-        self.unclear: Sequence[Span] = ()
-        """See `Batches.unlogged`."""
+        """The log's low-water mark: the dots that have been truncated."""
+        self.unlogged_batches: Sequence[Span] = ()
+        """See `BatchIndex.unlogged`."""
         self.entries: dict[bytes, Entry] = {}
         self.extra: dict[bytes, CausalContext] = {}
         self.log: dict[str, dict[int, bytes]] = {}
         self.batches: list[Span] = []
         self.repaired: dict[bytes, list[Span]] = {}
-        """Keys whose records were incomplete, with the events that these lacked."""
+        """Keys whose records were incomplete, each with the dots that were missing from the log."""
         self.ranges: dict[bytes, CausalContext] = {}
-        """The contexts of the ranges that a comparison took over, by the keys of their records."""
+        """The contexts of the ranges adopted during a range sync, by record key."""
         self._range_of: dict[Dot, CausalContext] = {}
-        """The same by the dots of their writes."""
+        """The contexts of the adopted ranges, by the dots of their writes."""
         self.unseen: list[bytes] = []
-        """The keys with writes that the context has not seen: a crash interrupted a comparison."""
+        """Keys with writes outside the context, because a crash interrupted a range sync."""
         self.is_ahead = False
-        """Whether there are such keys, when the context is repaired."""
+        """Whether any write is still outside the context after the repair."""
         self.removed: list[bytes] = []
-        """The keys that may have removals among their writes, or no write."""
+        """Keys whose entries may contain removals or be empty."""
         self._replicas: dict[str, str] = {}
-        """So that each name is kept once."""
+        """Interned replica names."""
         self._contexts: dict[tuple[object, ...], CausalContext] = {}
-        """Likewise extra contexts."""
+        """Interned extra contexts."""
 
     def add_range(self, name: bytes, record: bytes) -> None:
-        """Add an untrusted `range_record`, before its leaves."""
+        """Add an untrusted `range_record`. Must be called before the range's leaves are added."""
         match unpack(record):
             case [bytes(seen), dict(counters)]:
                 known = self.ranges[name] = RangeContext(decode_fragment(seen).known)
@@ -259,51 +290,54 @@ class Saved:
                     dots = zip(repeat(replica), require_ints(numbers))
                     self._range_of.update(dict.fromkeys(dots, known))
             case _:
-                raise CrdtError("malformed record of a range")
+                raise CrdtError("malformed range record")
 
     def add_leaves(self, keys: list[bytes], records: list[bytes]) -> None:
-        """Add the leaves in untrusted records."""
-        is_brief = [*map(ONE.__eq__, map(itemgetter(slice(1)), records))]
-        if not all(is_brief):
-            self._add_others(dict(compress(zip(keys, records, strict=True), map(not_, is_brief))))
-            keys, records = [*compress(keys, is_brief)], [*compress(records, is_brief)]
-        both = unpack_all(records, 2)  # `ONE` reads as a number
-        if both[::2].count(ONE[0]) != len(keys):
-            raise CrdtError("malformed record of a write")
-        self._add_writes(keys, both[1::2])
+        """Add the leaves stored in untrusted `records`."""
+        is_compact = [*map(COMPACT_LEAF_TAG.__eq__, map(itemgetter(slice(1)), records))]
+        if not all(is_compact):
+            self._add_fragment_records(
+                dict(compress(zip(keys, records, strict=True), map(not_, is_compact)))
+            )
+            keys, records = [*compress(keys, is_compact)], [*compress(records, is_compact)]
+        # The tag byte is also a valid msgpack integer, so each record decodes as two values.
+        decoded = unpack_all(records, 2)
+        if decoded[::2].count(COMPACT_LEAF_TAG[0]) != len(keys):
+            raise CrdtError("malformed leaf record")
+        self._add_writes(keys, decoded[1::2])
         for key in keys if self._range_of else ():
             if known := self._range_of.get(self.entries[key][0][1:3]):
                 self.extra[key] = known
 
-    def _add_others(self, records: Mapping[bytes, bytes]) -> None:
+    def _add_fragment_records(self, records: Mapping[bytes, bytes]) -> None:
         plain = {key: data for key, data in records.items() if data[:1] == bytes([FORMAT])}
         writes: dict[bytes, Any] = {}
         for key, body in zip(plain, unpack_all([*plain.values()], 2)[1::2], strict=True):
-            if found := _write_ahead(key, body):
+            if found := _parse_legacy_leaf(key, body):
                 writes[key], shared = found
                 if shared not in self._contexts:
                     self._contexts[shared] = decode_fragment(plain[key]).marks[key].beyond
                 self.extra[key] = self._contexts[shared]
         self._add_writes([*writes], [*writes.values()])
         for data in (data for key, data in records.items() if key not in writes):
-            for key, entry, mark in decode_fragment(data).leaves():
-                self.entries[key], self.extra[key] = entry, mark.beyond
+            for key, entry, key_context in decode_fragment(data).leaves():
+                self.entries[key], self.extra[key] = entry, key_context.beyond
                 self.removed.append(key)
                 if not is_seen(entry, self.context):
                     self.unseen.append(key)
 
     def _add_writes(self, keys: list[bytes], writes: list[Any]) -> None:
-        """Add leaves that have one write each. They are checked column by column, in C."""
+        """Add leaves that have one write each. Validation is column-wise, so the loops run in C."""
         if not keys:
             return
         if {*map(type, writes)} != {list} or {*map(len, writes)} != {4}:
-            raise CrdtError("malformed record of a write")
+            raise CrdtError("malformed leaf record")
         stamps, names, counters, payloads = zip(*writes, strict=True)
         if {*map(type, stamps), *map(type, counters)} != {int} or {*map(type, names)} != {str}:
-            raise CrdtError("malformed record of a write")
-        checked = Names.checked(keys, stamps, payloads)
-        kept = map(self._replicas.setdefault, names, names)
-        entries = zip(zip(stamps, kept, counters, checked, strict=True))
+            raise CrdtError("malformed leaf record")
+        checked = StoreSchema.checked(keys, stamps, payloads)
+        replicas = map(self._replicas.setdefault, names, names)
+        entries = zip(zip(stamps, replicas, counters, checked, strict=True))
         self.entries.update(zip(keys, entries, strict=True))
         self.removed += compress(keys, map(is_, payloads, repeat(REMOVED)))
         seen = {name: self.context.seen(name) for name in dict.fromkeys(names)}
@@ -313,47 +347,58 @@ class Saved:
 
 def read_records(
     records: Mapping[bytes, bytes], prefix: bytes, read: Callable[[bytes], Fragment]
-) -> Saved:
-    """The state in the records whose keys have this prefix; `CrdtError` when they are malformed.
-    `read` decodes what stands on a baseline.
+) -> SavedState:
+    """Decode the `records` whose keys start with `prefix`, and repair gaps in the log.
 
-    An event may lack the record of its key: versions until 0.1 wrote that when Ctrl-C had
-    interrupted a write. If a live write does not tell the key, the event counts as not seen, so
-    that other members send it if they have it. Every key that is known here keeps it in its extra
-    context. Otherwise a write that was replaced here could come back.
+    Releases up to 0.1 could omit a dot's log record if Ctrl-C interrupted a write. Unless a live
+    write reveals the dot's key, the dot is treated as unseen, so that other members resend it if
+    they have it. The dot is also added to the extra context of every logged key. Otherwise a write
+    that was replaced locally could be resurrected.
+
+    Args:
+        records: The saved records by key.
+        prefix: The prefix of this store's record keys.
+        read: Decodes a fragment that may be encoded relative to a baseline.
+
+    Raises:
+        CrdtError: The records are malformed.
     """
-    saved, logged, names = Saved(), CausalContext(), sorted(records)
-    entries, extra, log, cut = saved.entries, saved.extra, saved.log, len(prefix)
+    saved, logged, names = SavedState(), CausalContext(), sorted(records)
+    entries, extra, log, prefix_length = saved.entries, saved.extra, saved.log, len(prefix)
 
-    def of(kind: bytes) -> list[bytes]:
+    def names_of(kind: bytes) -> list[bytes]:
         after = prefix + bytes([kind[0] + 1])
         return names[bisect_left(names, prefix + kind) : bisect_left(names, after)]
 
-    if prefix + CONTEXT in records:
-        saved.context.merge(read(records[prefix + CONTEXT]).known)
-    if prefix + FLOOR in records:
-        _, saved.floor, _, _, saved.unclear = read(records[prefix + FLOOR])
-        logged.merge(saved.floor)  # the events of the log follow it
-    for name in of(SLOT):
-        (replica, counter), key = _parse_event(name[cut:]), records[name]
-        if prefix + LEAF + key not in records:  # else it is checked there
-            Names.check_key(key)
+    if prefix + CONTEXT_RECORD in records:
+        saved.context.merge(read(records[prefix + CONTEXT_RECORD]).known)
+    if prefix + FLOOR_RECORD in records:
+        _, saved.floor, _, _, saved.unlogged_batches = read(records[prefix + FLOOR_RECORD])
+        # The dots in the log continue from the low-water mark.
+        logged.merge(saved.floor)
+    for name in names_of(LOG_RECORD):
+        (replica, counter), key = _parse_dot_record(name[prefix_length:]), records[name]
+        # A key that has a leaf record is validated together with the leaf.
+        if prefix + LEAF_RECORD + key not in records:
+            StoreSchema.check_key(key)
         log.setdefault(replica, {})[counter] = key
         logged.add((replica, counter))
-    for name in of(BATCH):
-        replica, first = _parse_event(name[cut:])
-        last = min(int.from_bytes(records[name], "big"), first + EVENTS_MAX)
+    for name in names_of(BATCH_RECORD):
+        replica, first = _parse_dot_record(name[prefix_length:])
+        last = min(int.from_bytes(records[name], "big"), first + MAX_BATCH_KEYS)
         saved.batches.append((replica, first, last))
-    for name in of(RANGE):
-        saved.add_range(name[cut:], records[name])
-    leaves = of(LEAF)
-    for at in range(0, len(leaves), DECODED_TOGETHER):
-        some = leaves[at : at + DECODED_TOGETHER]
-        keys = [*map(itemgetter(slice(cut + len(LEAF), None)), some)]
-        saved.add_leaves(keys, [*map(records.__getitem__, some)])
+    for name in names_of(RANGE_RECORD):
+        saved.add_range(name[prefix_length:], records[name])
+    leaves = names_of(LEAF_RECORD)
+    for start in range(0, len(leaves), LOAD_SLICE_RECORDS):
+        chunk = leaves[start : start + LOAD_SLICE_RECORDS]
+        keys = [*map(itemgetter(slice(prefix_length + len(LEAF_RECORD), None)), chunk)]
+        saved.add_leaves(keys, [*map(records.__getitem__, chunk)])
     ahead = saved.unseen
     if not all(is_seen(entries[key], saved.context, extra.get(key, NOTHING)) for key in ahead):
-        raise CrdtError(f"malformed records: a write that was never seen. {REMEDY}")
+        raise CrdtError(
+            f"malformed records: a write is missing from the context. {CORRUPTION_REMEDY}"
+        )
     if not logged.covers(saved.context):
         for key, entry in entries.items():
             for _, replica, counter, _ in entry:
@@ -363,7 +408,7 @@ def read_records(
         lost = CausalContext(saved.context.beyond(logged))
         saved.context = saved.context.common(logged)
         ahead = [key for key, entry in entries.items() if not is_seen(entry, saved.context)]
-        for key in {key: None for events in log.values() for key in events.values()}:
+        for key in {key: None for replica_log in log.values() for key in replica_log.values()}:
             extra[key] = union(extra.get(key, NOTHING), lost)
             saved.repaired.setdefault(key, [])
     saved.batches.sort()
@@ -371,17 +416,29 @@ def read_records(
     return saved
 
 
-def _write_ahead(key: bytes, body: Any) -> tuple[list[Any], tuple[object, ...]] | None:
-    """The write of a leaf that has one and a context of its own, and what that context is made of;
-    None for other leaves. Newcomers of release 0.2.0 saved all leaves so.
+def _parse_legacy_leaf(key: bytes, body: Any) -> tuple[list[Any], tuple[object, ...]] | None:
+    """Parse a leaf record that has one write and its own context, without the general decoder.
+
+    In release 0.2.0, a joining member saved every leaf in this form.
+
+    Returns:
+        The write and a hashable form of its context, or None for any other kind of record.
     """
     match body:
-        case [0, [*names], False, seen, [int(at), counter, 0], _, [stamp], held, [mark]] if (
-            seen == [at, counter, 0] and 0 <= at < len(names)
-        ):
-            match mark:
-                case [bytes(own), [], [*spans]] if own == key:
+        case [
+            0,
+            [*names],
+            False,
+            seen,
+            [int(index), counter, 0],
+            _,
+            [stamp],
+            payloads,
+            [key_context],
+        ] if seen == [index, counter, 0] and 0 <= index < len(names):
+            match key_context:
+                case [bytes(context_key), [], [*spans]] if context_key == key:
                     require({*map(type, names), *map(type, spans)} <= {str, int})
-                    write = [stamp, names[at], counter, unpack_payloads(held, 1)[0]]
+                    write = [stamp, names[index], counter, unpack_payloads(payloads, 1)[0]]
                     return write, (*names, *spans)
     return None

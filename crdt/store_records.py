@@ -16,19 +16,19 @@ from .context import NO_BASELINE, CausalContext, Span
 from .fragment import Fragment, Mark, dots
 from .range_sync import Comparison, RangeContext
 from .store_format import (
-    BASELINE,
-    CONTEXT,
-    FLOOR,
+    BASELINE_HASH_RECORD,
+    BASELINE_RECORD,
+    COMPACT_LEAF_TAG,
+    CONTEXT_RECORD,
+    FLOOR_RECORD,
     INTERNAL_KEY_PREFIX,
-    LEAF,
-    MARK,
-    ONE,
-    RANGE,
+    LEAF_RECORD,
+    RANGE_RECORD,
     STORE,
     Record,
     baseline_records,
-    batch_record,
-    event_records,
+    batch_record_key,
+    log_records,
     range_record,
     read_baseline,
     read_records,
@@ -57,11 +57,11 @@ class StoreRecords:
 
     def add_batch(self, replica: str, first: int, last: int) -> None:
         """Schedule a record for the batch that consists of `replica`'s dots `first` to `last`."""
-        self._unsaved_batches[batch_record(replica, first)] = last.to_bytes(8, "big")
+        self._unsaved_batches[batch_record_key(replica, first)] = last.to_bytes(8, "big")
 
     def delete_batch(self, replica: str, first: int) -> None:
         """Schedule the deletion of the record of `replica`'s batch that starts at `first`."""
-        self._unsaved_batches[batch_record(replica, first)] = None
+        self._unsaved_batches[batch_record_key(replica, first)] = None
 
     def delete_log_entries(self, span: Span) -> None:
         """Schedule the deletion of the log records for the truncated dots in `span`."""
@@ -73,7 +73,7 @@ class StoreRecords:
         store = self._store
         if not store.unsaved and not self.floor_changed:
             return []
-        records: list[Record] = [(CONTEXT, store.summary())]
+        records: list[Record] = [(CONTEXT_RECORD, store.summary())]
         baseline = store.context.baseline
         if self._saved_baseline is not baseline:
             self._saved_baseline = baseline
@@ -83,17 +83,17 @@ class StoreRecords:
         if self.floor_changed:
             based = store._floor.baseline is baseline
             floor = Fragment({}, store._floor, batches=store.batches.unlogged())
-            records.append((FLOOR, encode(STORE, floor, based=based)))
+            records.append((FLOOR_RECORD, encode(STORE, floor, based=based)))
         for key, spans in store.unsaved.items():
             if spans:
-                records += event_records(spans, key)
+                records += log_records(spans, key)
         if self._ranges or store.comparer.taken:
             records += self._range_records()
         # Deletions follow insertions, because a dot can be logged and truncated between two saves.
-        records += event_records(self._to_delete, None)
+        records += log_records(self._to_delete, None)
         records.extend(self._unsaved_batches.items())
         records = [(prefix + name, data) for name, data in records]
-        leaf_prefix = prefix + LEAF
+        leaf_prefix = prefix + LEAF_RECORD
         records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.unsaved]
         pending = store.unsaved, store.comparer.taken
         try:
@@ -112,7 +112,9 @@ class StoreRecords:
         method is safe to repeat until `comparer.taken` is cleared.
         """
         context, range_merger = self._store.context, self._store.comparer
-        last = int.from_bytes(next(reversed(self._ranges), RANGE)[len(RANGE) :], "big")
+        last = int.from_bytes(
+            next(reversed(self._ranges), RANGE_RECORD)[len(RANGE_RECORD) :], "big"
+        )
         # Look for obsolete records only when the low-water mark moves, not after every write.
         if self.floor_changed and range_merger.progress is None:
             for name, known in [*self._ranges.items()]:
@@ -121,7 +123,7 @@ class StoreRecords:
                     del self._ranges[name]
         for number, adopted in enumerate(range_merger.taken, last + 1):
             if adopted.entries and not context.covers(adopted.known):
-                self._ranges[name := RANGE + number.to_bytes(8, "big")] = adopted.known
+                self._ranges[name := RANGE_RECORD + number.to_bytes(8, "big")] = adopted.known
                 yield name, range_record(adopted)
 
     def discard(self) -> None:
@@ -134,9 +136,9 @@ class StoreRecords:
         """Restore the store from the `records` whose keys start with `prefix`."""
         store = self._store
         # The other records may be encoded relative to the baseline, so read it first.
-        if prefix + BASELINE in records:
+        if prefix + BASELINE_RECORD in records:
             self._saved_baseline = read_baseline(
-                records[prefix + BASELINE], records.get(prefix + MARK, b"")
+                records[prefix + BASELINE_RECORD], records.get(prefix + BASELINE_HASH_RECORD, b"")
             )
             store.learn_baseline(self._saved_baseline)
         saved = read_records(records, prefix, store.read)
@@ -146,7 +148,7 @@ class StoreRecords:
         store.internal.update(dict.fromkeys(filter(_is_internal_key, saved.entries)))
         plan.leaves = saved.entries
         for key in dict.fromkeys(saved.removed):
-            draft._hold(key, plan.leaves.pop(key))
+            draft._set_writes(key, plan.leaves.pop(key))
         plan.extra = {key: ahead for key, ahead in saved.extra.items() if ahead}
         plan.floor = saved.floor
         store.hashes.changed.update(dict.fromkeys(plan.extra))
@@ -155,10 +157,10 @@ class StoreRecords:
             store.comparer.progress = Comparison()
         store.log.update(saved.log)
         store.unsaved.update(saved.repaired)
-        store._accept(draft)
+        store._commit_draft(draft)
         # Applying the plan flagged the low-water mark as changed, but it came from the disk.
         self.floor_changed = False
-        store.batches.learn(saved.unclear)
+        store.batches.learn(saved.unlogged_batches)
         for batch in saved.batches:
             store.batches.add(*batch)
 
@@ -178,9 +180,9 @@ def has_compact_record(store: Store, key: bytes) -> bool:
 def leaf_record(store: Store, key: bytes) -> bytes | None:
     """Encode the leaf at `key` as a record, or return None if its record should be deleted."""
     if has_compact_record(store, key):
-        return ONE + pack_small(store.entries[key][0])
+        return COMPACT_LEAF_TAG + pack_small(store.entries[key][0])
     entry, (_, ahead) = store.leaf(key, ())
     if not entry and not ahead:
         return None
-    marks = {key: Mark(beyond=ahead)} if ahead else {}
-    return encode(STORE, Fragment({key: entry} if entry else {}, dots(entry), marks))
+    key_contexts = {key: Mark(beyond=ahead)} if ahead else {}
+    return encode(STORE, Fragment({key: entry} if entry else {}, dots(entry), key_contexts))

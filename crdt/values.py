@@ -1,9 +1,9 @@
-"""Plain data as values: copied in and copied out, with one encoding for equal values.
+"""Validates, copies and encodes the plain values that CRDTs store.
 
-A value is anything that msgpack carries: None, bool, int from -2**63 to 2**64-1, float, str, bytes,
-list, and dict with str or bytes keys. A replica keeps it *normalised* (tuples as lists, dict keys
-in order), so equal values have equal bytes, and as a copy, so a caller's later change of a list
-does not change the replica.
+A value is anything msgpack can represent: None, bool, int from -2**63 to 2**64-1, float, str,
+bytes, list, and dict with str or bytes keys. A replica stores a *normalized* copy, in which tuples
+are lists and dict keys are sorted. Equal values therefore have equal encodings, and a caller that
+later mutates a list does not affect the replica.
 """
 
 from __future__ import annotations
@@ -17,148 +17,154 @@ from . import keys
 from .errors import CrdtError
 
 Value = Any
-"""Plain data, as described at the top of this module."""
+"""Plain data, as defined in the module docstring."""
 
 MAX_VALUE_BYTES = 16 * 1024 * 1024
-"""The greatest size of an encoded value: some 15,000 datagrams carry it."""
+"""Maximum size of an encoded value. A value of this size takes about 15,000 datagrams."""
 
 MAX_ELEMENT_BYTES = 4096
-"""The greatest size of an encoded set element. It is small because elements are keys."""
+"""Maximum size of an encoded set element. The limit is low because elements are used as keys."""
 
 MAX_DEPTH = 64
-"""The greatest number of lists and dicts within each other. It bounds the recursion where a value
-is copied. Versions with different limits would refuse each other's values.
+"""Maximum nesting depth of lists and dicts, which bounds the recursion when a value is copied.
+Releases with different limits would reject each other's values.
 """
 
 DELETED = msgpack.ExtType(0, b"")
-"""The payload of a deleted entry of a map: always this one object, which no user can store."""
+"""Sentinel payload of a deleted map entry. Compare by identity. Applications cannot store it."""
 
 REMOVED = msgpack.ExtType(1, b"")
-"""The payload of a removal that a store keeps beside the writes of its key: always this object."""
+"""Sentinel payload of a removal that a store retains next to the key's live writes."""
 
-TIMED, END_BYTES = 2, 6
-"""The extension of msgpack for a payload with an end, and the size of that end in it."""
+EXPIRING_EXT_CODE, END_BYTES = 2, 6
+"""The msgpack extension code of an expiring payload, and the size of its expiry time field."""
 
 
 class Timed(msgpack.ExtType):
-    """The payload of a write that ends: when, in tenths of a second since 1970, and its content."""
+    """The payload of a write with a TTL: an expiry time followed by the encoded value."""
 
     __slots__ = ()
 
     @classmethod
     def of(cls, end: int, content: bytes) -> Timed:
-        """The payload that ends at `end`, with an encoded value, or with nothing."""
-        return cls(TIMED, end.to_bytes(END_BYTES, "big") + content)
+        """Build a payload that expires at `end`. `content` is an encoded value, or empty."""
+        return cls(EXPIRING_EXT_CODE, end.to_bytes(END_BYTES, "big") + content)
 
     @property
     def end(self) -> int:
-        """When it ends."""
+        """The expiry time, in tenths of a second since 1970."""
         return int.from_bytes(self.data[:END_BYTES], "big")
 
     @property
     def value(self) -> Value:
-        """A copy of the value; None when there is nothing beside the end."""
+        """A copy of the value, or None if the payload holds only an expiry time."""
         content = self.data[END_BYTES:]
         return unpack(content) if content else None
 
 
-class Ended(Timed):
-    """The same payload, with equal bytes, when its end has passed by the clock of a replica."""
+class Expired(Timed):
+    """A payload that has expired by the local clock. Its encoding is the same as before expiry."""
 
     __slots__ = ()
 
 
-ENDING = frozenset((Timed, Ended))
-"""The types of the payloads with an end."""
+ENDING = frozenset((Timed, Expired))
+"""The types of payloads that have an expiry time."""
 
 SCALARS = frozenset((type(None), bool, int, float, str, bytes))
-"""The types whose values are immutable and already normalised."""
+"""Types whose values are immutable and already normalized."""
 
-SMALL_TEXT = MAX_VALUE_BYTES // 4
-"""A text with fewer characters is within `MAX_VALUE_BYTES`: UTF-8 takes at most 4 bytes for one."""
+MAX_UNCHECKED_STR_LENGTH = MAX_VALUE_BYTES // 4
+"""Shorter strings always fit `MAX_VALUE_BYTES`, because UTF-8 uses at most 4 bytes a character."""
 
-_SMALL = frozenset((type(None), bool, float))
+_FIXED_SIZE_TYPES = frozenset((type(None), bool, float))
 _CONTAINERS = (list, dict)
 
 _MIN_INT, _MAX_INT = -(2**63), 2**64 - 1
 
 
 def normalise(value: Value) -> Value:
-    """A normalised copy of `value`. `TypeError` for a type that cannot be carried, `ValueError` for
-    a size, depth or integer out of range.
+    """Return a normalized copy of `value`.
+
+    Raises:
+        TypeError: `value` contains an unsupported type.
+        ValueError: `value` is too large or too deeply nested, or an integer is out of range.
     """
     if type(value) is str and value.isascii() and len(value) <= MAX_VALUE_BYTES:
         return value
-    normal = _Copy("a value", MAX_VALUE_BYTES).of(value, MAX_DEPTH)
+    normal = _BoundedCopier("a value", MAX_VALUE_BYTES).copy(value, MAX_DEPTH)
     if type(normal) in _CONTAINERS and len(pack(normal)) > MAX_VALUE_BYTES:
-        raise ValueError(f"a value of {len(pack(normal))} bytes is larger than {MAX_VALUE_BYTES}")
+        size = len(pack(normal))
+        raise ValueError(f"a value must not be larger than {MAX_VALUE_BYTES} bytes, got {size}")
     return normal
 
 
-_NO_COPY: tuple[Value, int, int] = (None, 0, MAX_DEPTH + 1)
+_NOT_COPIED: tuple[Value, int, int] = (None, 0, MAX_DEPTH + 1)
 
 
-class _Copy:
-    """A copy of a value that stops as soon as the value is too large to be carried.
+class _BoundedCopier:
+    """Deep-copies a value, and aborts as soon as the value exceeds a size limit.
 
-    Every item counts as one byte at least, so the walk also ends in a list that contains itself. A
-    list that is in a million places is copied once, and counts for each.
+    Every item counts as at least one byte, so copying terminates even for a list that contains
+    itself. A list that is referenced a million times is copied once, but its size counts for every
+    reference.
     """
 
-    __slots__ = ("_copies", "_left", "_limit", "_what")
+    __slots__ = ("_copies", "_limit", "_remaining", "_subject")
 
-    def __init__(self, what: str, limit: int) -> None:
-        self._what = what
-        self._limit = self._left = limit
+    def __init__(self, subject: str, limit: int) -> None:
+        self._subject = subject
+        self._limit = self._remaining = limit
         self._copies: dict[int, tuple[Value, int, int]] = {}
-        """The copies of lists and dicts by the identities of these: what each counts beside its own
-        byte, and the levels that it might have.
+        """Copied containers by the `id` of the original. Each item holds the copy, the size of its
+        contents, and the depth limit under which it was copied.
         """
 
-    def of(self, value: Value, depth: int) -> Value:
-        """The copy of a part that may have `depth` levels of lists and dicts."""
+    def copy(self, value: Value, depth: int) -> Value:
+        """Return a copy of `value`, which may nest lists and dicts up to `depth` levels."""
         kind = type(value)
-        self._take(1)
-        if kind in _SMALL:
+        self._charge(1)
+        if kind in _FIXED_SIZE_TYPES:
             return value
         if kind is int:
             if not _MIN_INT <= value <= _MAX_INT:
-                why = "an integer outside -2**63..2**64-1 cannot be carried"
-                raise ValueError(f"{why}; try: str(value)")
+                problem = "an integer outside the range -2**63..2**64-1 cannot be serialized"
+                raise ValueError(f"{problem}; try: str(value)")
             return value
         if kind is str or kind is bytes:
-            self._take((len(value) if kind is bytes else len(value.encode())) - 1)
+            self._charge((len(value) if kind is bytes else len(value.encode())) - 1)
             return value
         if kind not in (list, tuple, dict):
-            raise TypeError(f"{self._what} {unfit(value)}")
+            raise TypeError(f"{self._subject} {unsupported_value_message(value)}")
         if depth == 0:
             raise ValueError(
-                f"{self._what} nested deeper than {MAX_DEPTH} levels cannot be carried"
+                f"{self._subject} nested deeper than {MAX_DEPTH} levels cannot be serialized"
             )
-        if len(value) > self._left:
-            self._take(len(value))  # each item has a byte
-        copy, size, levels = self._copies.get(id(value), _NO_COPY)
+        if len(value) > self._remaining:
+            # Every item takes at least one byte, so fail before copying any of them.
+            self._charge(len(value))
+        copy, size, levels = self._copies.get(id(value), _NOT_COPIED)
         if levels <= depth:
-            self._take(size)
+            self._charge(size)
             return copy
-        left = self._left
+        remaining = self._remaining
         if kind is dict:
-            if self._what == "an element":
-                why = "a dict cannot be an element of a set"
-                raise TypeError(f"{why}; try: a map, or json.dumps(element, sort_keys=True)")
-            copy = {key: self.of(value[key], depth - 1) for key in _in_order(value)}
+            if self._subject == "an element":
+                problem = "a dict cannot be an element of a set"
+                raise TypeError(f"{problem}; try: a map, or json.dumps(element, sort_keys=True)")
+            copy = {key: self.copy(value[key], depth - 1) for key in _sorted_keys(value)}
         else:
-            copy = [self.of(item, depth - 1) for item in value]
-        self._copies[id(value)] = copy, left - self._left, depth
+            copy = [self.copy(item, depth - 1) for item in value]
+        self._copies[id(value)] = copy, remaining - self._remaining, depth
         return copy
 
-    def _take(self, size: int) -> None:
-        self._left -= size
-        if self._left < 0:
-            raise ValueError(f"{self._what} is larger than {self._limit} bytes")
+    def _charge(self, size: int) -> None:
+        self._remaining -= size
+        if self._remaining < 0:
+            raise ValueError(f"{self._subject} must not be larger than {self._limit} bytes")
 
 
-INSTEAD = {
+CONVERSION_BY_ATTRIBUTE = {
     "isoformat": "value.isoformat()",  # datetime, date, time
     "total_seconds": "value.total_seconds()",
     "_asdict": "value._asdict()",
@@ -167,9 +173,9 @@ INSTEAD = {
     "tolist": "value.tolist()",  # numpy, array
     "keys": "dict(value)",
 }
-"""What to write in place of an object with such an attribute."""
+"""The conversion to suggest for an unsupported type that has the given attribute."""
 
-BASES = {
+CONVERSION_BY_TYPE = {
     set: "sorted(value)",
     frozenset: "sorted(value)",
     bytearray: "bytes(value)",
@@ -182,43 +188,49 @@ BASES = {
     tuple: "list(value)",
     dict: "dict(value)",
 }
-"""The same for its type, or one that this is derived from."""
+"""The conversion to suggest for an unsupported type that is or extends the given type."""
 
 
-def unfit(value: object) -> str:
-    """Why a value of this type is refused, and what to store in its place."""
+def unsupported_value_message(value: object) -> str:
+    """Return the end of an error message that rejects `value` and suggests a conversion."""
     kind = type(value)
-    found = ["value.value"] if hasattr(kind, "__members__") else []  # an enumeration
-    found += [text for name, text in INSTEAD.items() if hasattr(kind, name)]
-    found += [text for base, text in BASES.items() if issubclass(kind, base)]
-    data = "plain data is text, numbers, bytes, True, None, and lists and dicts of these"
-    return f"of type {kind.__name__} cannot be carried ({data}); try: {[*found, 'str(value)'][0]}"
+    hints = ["value.value"] if hasattr(kind, "__members__") else []  # enum.Enum
+    hints += [
+        conversion for name, conversion in CONVERSION_BY_ATTRIBUTE.items() if hasattr(kind, name)
+    ]
+    hints += [
+        conversion for base, conversion in CONVERSION_BY_TYPE.items() if issubclass(kind, base)
+    ]
+    supported = "supported types are None, bool, int, float, str, bytes, list and dict"
+    hint = [*hints, "str(value)"][0]
+    return f"of type {kind.__name__} cannot be serialized ({supported}); try: {hint}"
 
 
-def _in_order(mapping: dict[Any, Any]) -> list[str | bytes]:
+def _sorted_keys(mapping: dict[Any, Any]) -> list[str | bytes]:
     for key in mapping:
         if type(key) is not str and type(key) is not bytes:
-            raise TypeError(f"a dict key {keys.unfit(key)}")
+            raise TypeError(f"a dict key {keys.unsupported_key_message(key)}")
         if type(key) is str:
-            key.encode()  # a lone surrogate is a ValueError here, not later on the wire
+            # Reject lone surrogates now, instead of failing when the value is sent.
+            key.encode()
     return sorted(mapping, key=lambda key: (type(key) is bytes, key))
 
 
 def check_value(value: Value) -> Value:
-    """An untrusted value, normalised; `CrdtError` when it is malformed."""
+    """Validate and normalize an untrusted value. Raises `CrdtError` if it is malformed."""
     try:
         return normalise(value)
     except (TypeError, ValueError) as error:
         raise CrdtError(f"malformed value: {error}") from None
 
 
-def check_timed(payload: Timed) -> Timed:
-    """An untrusted payload with an end and a value, normalised, or `CrdtError`."""
+def check_expiring(payload: Timed) -> Timed:
+    """Validate and normalize an untrusted expiring payload. Raises `CrdtError` if malformed."""
     return Timed.of(payload.end, pack(check_value(payload.value)))
 
 
 def detached(value: Value) -> Value:
-    """A copy for a reader, so that changing it does not change the replica."""
+    """Return a deep copy of `value`, so that the caller cannot mutate the replica's state."""
     if type(value) is list:
         return [detached(item) for item in value]
     if type(value) is dict:
@@ -227,54 +239,63 @@ def detached(value: Value) -> Value:
 
 
 def pack(value: Value) -> bytes:
-    """The bytes of a normalised value; equal values give equal bytes."""
+    """Encode a normalized value. Equal values produce equal bytes."""
     data: bytes = msgpack.packb(value)
     return data
 
 
 def unpack(data: bytes, *, tuples: bool = False) -> Value:
-    """Plain data from untrusted bytes; `CrdtError` when they are malformed. The size of `data`
-    bounds what is allocated.
+    """Decode untrusted bytes, allocating memory at most in proportion to their size.
+
+    Raises:
+        CrdtError: `data` is malformed.
     """
     try:
-        return msgpack.unpackb(data, use_list=not tuples, strict_map_key=True, ext_hook=_extension)
+        return msgpack.unpackb(
+            data, use_list=not tuples, strict_map_key=True, ext_hook=_decode_extension
+        )
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError) as error:
         raise CrdtError(f"malformed bytes: {type(error).__name__}") from None
 
 
-def unpack_all(items: Collection[bytes], each: int) -> list[Value]:
-    """The plain data of many untrusted bytes, `each` values in each, in a quarter of the time."""
-    many = b"\xdd" + (each * len(items)).to_bytes(4, "big") + b"".join(items)  # one array of all
-    values: list[Value] = unpack(many)
+def unpack_all(items: Collection[bytes], values_per_item: int) -> list[Value]:
+    """Decode many untrusted `items` that contain `values_per_item` values each.
+
+    This is about four times faster than decoding the items individually.
+    """
+    # Prepend an "array 32" header, so that msgpack decodes all items in one call.
+    array = b"\xdd" + (values_per_item * len(items)).to_bytes(4, "big") + b"".join(items)
+    values: list[Value] = unpack(array)
     return values
 
 
-def _extension(code: int, data: bytes) -> Value:
+def _decode_extension(code: int, data: bytes) -> Value:
     for known in (DELETED, REMOVED):
         if (code, data) == known:
             return known
-    if code == TIMED and len(data) >= END_BYTES:
+    if code == EXPIRING_EXT_CODE and len(data) >= END_BYTES:
         return Timed(code, data)
-    raise ValueError("an extension of msgpack that has no meaning here")
+    raise ValueError("unsupported msgpack extension type")
 
 
-def element_to_key(element: Value, most: int = MAX_ELEMENT_BYTES) -> bytes:
-    """The key of a set element: its encoding, so that `1`, `1.0` and `True` are three elements. It
-    may have more bytes where it is not kept.
+def element_to_key(element: Value, max_bytes: int = MAX_ELEMENT_BYTES) -> bytes:
+    """Encode a set element as a key. `1`, `1.0` and `True` are three distinct elements.
+
+    A caller that does not store the key may raise `max_bytes`.
     """
-    data = pack(_Copy("an element", most).of(element, MAX_DEPTH))
-    if len(data) > most:
-        raise ValueError(f"an element of {len(data)} bytes is larger than {most}")
+    data = pack(_BoundedCopier("an element", max_bytes).copy(element, MAX_DEPTH))
+    if len(data) > max_bytes:
+        raise ValueError(f"an element must not be larger than {max_bytes} bytes, got {len(data)}")
     return data
 
 
 def key_to_element(key: bytes) -> Value:
-    """The set element of a key: the inverse of `element_to_key`."""
+    """Decode a key into a set element. This is the inverse of `element_to_key`."""
     return unpack(key, tuples=True)
 
 
 def check_element(key: bytes) -> None:
-    """`CrdtError` unless an untrusted key is the canonical encoding of a set element."""
+    """Raise `CrdtError` unless the untrusted `key` is the canonical encoding of a set element."""
     try:
         canonical = element_to_key(unpack(key, tuples=True)) == key
     except (TypeError, ValueError):

@@ -1,5 +1,7 @@
-"""What a store refuses of its own program. It takes the same from other replicas: else they would
-never agree.
+"""Size limits on local writes.
+
+The limits do not apply to writes received from other replicas, because rejecting such writes would
+prevent convergence.
 """
 
 from __future__ import annotations
@@ -14,25 +16,29 @@ from .values import pack
 
 @dataclass(kw_only=True)
 class Limits:
-    """The limits of one store. None and an empty text mean that there is none."""
+    """The write limits of one store."""
 
     key: int | None = None
-    """The most bytes of a key with its names."""
+    """Maximum size of a key in bytes, including its path. None means unlimited."""
     value: int | None = None
-    """The most bytes of a payload."""
+    """Maximum size of a payload in bytes. None means unlimited."""
     full: Callable[[], str] = lambda: ""
-    """Says why no more can be kept; then only what makes the store smaller is accepted."""
+    """Returns why the store is full, or "" if it is not. A full store rejects growing writes."""
 
     def check(self, entries: Mapping[bytes, Entry], writes: Iterable[NewWrite]) -> None:
-        """`OverLimit` when one of these writes is not accepted; `StoreFull` for want of room."""
+        """Raise `OverLimit` if a write exceeds a limit, or `StoreFull` if it grows a full store."""
         full = self.full()
         for key, payload, _ in writes:
             if self.key is not None and len(key) > self.key:
-                raise OverLimit(f"a key of {len(key)} bytes is longer than max_key, {self.key}")
+                raise OverLimit(
+                    f"a key of {len(key)} bytes exceeds the max_key limit of {self.key}"
+                )
             if self.value is None and not full:
                 continue
             size, before = len(pack(payload)), entries.get(key, ())
             if self.value is not None and size > self.value:
-                raise OverLimit(f"a value of {size} bytes is larger than max_value, {self.value}")
+                raise OverLimit(
+                    f"a value of {size} bytes exceeds the max_value limit of {self.value}"
+                )
             if full and size > sum(len(pack(write[3])) for write in before):
                 raise StoreFull(f"{full}: only deletes and smaller values are accepted")

@@ -1,4 +1,4 @@
-"""Broken kernels, contexts and codecs; `mutants.py` says which test notices each."""
+"""Mutants of the kernel, contexts and codec. `mutants.py` pairs each with its catching test."""
 
 from __future__ import annotations
 
@@ -8,71 +8,72 @@ from typing import Any
 import pytest
 
 from coterie.crdt import CausalContext, Delta, Store, codec
-from coterie.crdt.batch import Attempt, Batches, Missing
+from coterie.crdt.batch import BatchIndex, Missing, OpenBatch
 from coterie.crdt.codec import encode
 from coterie.crdt.context import Span
-from coterie.crdt.fragment import NOTHING, Entry, Fragment, Mark, closing, dots
+from coterie.crdt.fragment import NOTHING, Entry, Fragment, Mark, covered_dots, dots
 from coterie.crdt.kernel import Kernel
 from coterie.crdt.key_index import KeyOrder
 from coterie.crdt.store_format import STORE
 
 
-def advances_to_the_senders_context(patch: pytest.MonkeyPatch) -> None:
-    """A datagram's whole context is taken for seen, though others of its session may be lost."""
+def adopts_sender_context(patch: pytest.MonkeyPatch) -> None:
+    """Adopt a message's entire context, although related messages may have been lost."""
     join = Kernel._join_leaves
 
     def mutant(self: Kernel, fragment: Fragment) -> bool:
         changed = join(self, fragment)
         for replica, low, high in list(fragment.known.beyond(self.context)):
             changed = True
-            for key, *_ in fragment.leaves():  # there has to be some key for it in the log
-                self._closed(key, [(replica, low, high)])
+            # Every dot needs some key in the log.
+            for key, *_ in fragment.leaves():
+                self._record_dots(key, [(replica, low, high)])
             self.context.add_span(replica, low, high)
         return changed
 
     patch.setattr(Kernel, "_join_leaves", mutant)
 
 
-def remembers_no_extra_context(patch: pytest.MonkeyPatch) -> None:
-    """Of what a message knows, only the events it closes are remembered."""
+def discards_extra_context(patch: pytest.MonkeyPatch) -> None:
+    """Remember only a message's covered dots, and discard the rest of its context."""
     patch.setattr(Kernel, "_learn", lambda self, key, known: False)
 
 
-def closes_events_apart_from_their_keys(patch: pytest.MonkeyPatch) -> None:
-    """All events of an answer go with its first key, though messages with others may be lost."""
+def sends_dots_without_their_keys(patch: pytest.MonkeyPatch) -> None:
+    """Attach all dots of a pull response to its first key, although other keys may be lost."""
     missing = Store.missing
 
     def mutant(self: Store, theirs: CausalContext) -> Missing:
         keys, more = missing(self, theirs)
-        everything = tuple(span for slots in keys.values() for span in slots)
+        everything = tuple(span for covered in keys.values() for span in covered)
         apart = {key: () if at else everything for at, key in enumerate(keys)}
         return Missing(apart, more)
 
     patch.setattr(Store, "missing", mutant)
 
 
-def says_nothing_of_its_context(patch: pytest.MonkeyPatch) -> None:
-    """Without the sender's context the receiver cannot tell what died."""
+def ignores_sender_context(patch: pytest.MonkeyPatch) -> None:
+    """Ignore the sender's context, so the receiver cannot detect removed writes."""
 
     def join(self: Kernel, fragment: Fragment, real: Callable[..., bool] = Kernel.join) -> bool:
         return real(self, fragment._replace(known=NOTHING))
 
-    keeps_its_extra_context_to_itself(patch)
+    omits_extra_context_from_messages(patch)
     patch.setattr(Kernel, "join", join)
 
 
-def forgets_extra_context_early(patch: pytest.MonkeyPatch) -> None:
-    """The end of a session forgets what was known beyond the context, caught up with or not."""
+def prunes_extra_context_early(patch: pytest.MonkeyPatch) -> None:
+    """Prune all extra contexts, even if the main context has not caught up."""
 
     def mutant(self: Kernel) -> None:
         for key in list(self.extra):
-            self._forget(key)
+            self._drop_extra(key)
 
     patch.setattr(Kernel, "prune", mutant)
 
 
-def keeps_its_extra_context_to_itself(patch: pytest.MonkeyPatch) -> None:
-    """What was learned about a leaf ahead of the context is not passed on with the leaf."""
+def omits_extra_context_from_messages(patch: pytest.MonkeyPatch) -> None:
+    """Send a leaf without its extra context."""
     leaf = Store.leaf
 
     def mutant(self: Store, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, Mark]:
@@ -82,8 +83,8 @@ def keeps_its_extra_context_to_itself(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Store, "leaf", mutant)
 
 
-def takes_dots_it_saw_die(patch: pytest.MonkeyPatch) -> None:
-    """A write that the context has seen, and that is gone here, comes back with an old datagram."""
+def resurrects_removed_writes(patch: pytest.MonkeyPatch) -> None:
+    """Let a delayed message resurrect an already removed write."""
     real = Kernel._join_leaf
 
     def mutant(self: Kernel, key: bytes, theirs: Entry, mark: Mark, known: CausalContext) -> bool:
@@ -96,8 +97,8 @@ def takes_dots_it_saw_die(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Kernel, "_join_leaf", mutant)
 
 
-def removes_what_it_has_not_seen(patch: pytest.MonkeyPatch) -> None:
-    """A leaf replaces the receiver's, as in a last-writer-wins table."""
+def removes_unseen_writes(patch: pytest.MonkeyPatch) -> None:
+    """Overwrite the receiver's leaf, as a last-writer-wins table would."""
     real = Kernel._join_leaf
 
     def mutant(self: Kernel, key: bytes, theirs: Entry, mark: Mark, known: CausalContext) -> bool:
@@ -107,27 +108,27 @@ def removes_what_it_has_not_seen(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Kernel, "_join_leaf", mutant)
 
 
-def removes_without_an_event(patch: pytest.MonkeyPatch) -> None:
-    """A removal is not an event, so no replica finds out that it lacks one."""
+def removes_without_a_dot(patch: pytest.MonkeyPatch) -> None:
+    """Remove keys without creating a dot, so no replica can detect a missed removal."""
     real = Store.change
 
     def mutant(
-        self: Store, writes: Any, removals: Sequence[bytes], **named: Any
+        self: Store, writes: Any, removals: Sequence[bytes], **kwargs: Any
     ) -> tuple[Any, ...]:
         for key in removals:
             self.entries.pop(key, None)
-        return real(self, writes, [], **named)
+        return real(self, writes, [], **kwargs)
 
     patch.setattr(Store, "change", mutant)
 
 
-def leaves_the_writes_of_a_leaf_open(patch: pytest.MonkeyPatch) -> None:
-    """Only the dots in `Mark.slots` enter the context, not those of the live writes."""
-    patch.setattr("coterie.crdt.kernel.closing", lambda entry, mark: iter(mark.slots))
+def omits_live_dots_from_context(patch: pytest.MonkeyPatch) -> None:
+    """Add only a leaf's dead dots to the context, and not the dots of its live writes."""
+    patch.setattr("coterie.crdt.kernel.covered_dots", lambda entry, mark: iter(mark.covered))
 
 
-def saves_no_extra_context(patch: pytest.MonkeyPatch) -> None:
-    """What is known of a leaf ahead of the context is not written to disk."""
+def omits_extra_context_from_records(patch: pytest.MonkeyPatch) -> None:
+    """Omit a leaf's extra context from its disk record."""
 
     def mutant(self: Store, key: bytes) -> bytes | None:
         entry = self.entries.get(key, ())
@@ -136,10 +137,8 @@ def saves_no_extra_context(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Store, "_leaf_record", mutant)
 
 
-def digests_only_what_lives(patch: pytest.MonkeyPatch) -> None:
-    """A digest without the context: equal for one who has seen a removal and one who has seen
-    nothing.
-    """
+def omits_context_from_digest(patch: pytest.MonkeyPatch) -> None:
+    """Leave the context out of the digest, so seeing a removal equals seeing nothing."""
     digest = Store.digest
 
     def mutant(self: Store) -> str:
@@ -150,29 +149,29 @@ def digests_only_what_lives(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Store, "digest", mutant)
 
 
-# The context, the join, the order.
+# Contexts, joins and ordering.
 
 
-def takes_gaps_for_seen(patch: pytest.MonkeyPatch) -> None:
-    """A context without exceptions: an event counts as seen when a later one was seen."""
+def treats_gaps_as_seen(patch: pytest.MonkeyPatch) -> None:
+    """Use a plain version vector, in which seeing a dot implies seeing all earlier dots."""
     real = CausalContext.add_span
     patch.setattr(
         CausalContext, "add_span", lambda self, replica, low, high: real(self, replica, 1, high)
     )
 
 
-def shares_its_copies(patch: pytest.MonkeyPatch) -> None:
-    """A copy of a context goes on changing with the original."""
+def aliases_context_copies(patch: pytest.MonkeyPatch) -> None:
+    """Make `CausalContext.copy` return the original."""
     patch.setattr(CausalContext, "copy", lambda self: self)
 
 
-def gives_a_dot_twice(patch: pytest.MonkeyPatch) -> None:
-    """After `from_bytes` a replica counts on from what lives, and not from what it had seen."""
+def reuses_dots(patch: pytest.MonkeyPatch) -> None:
+    """After `from_bytes`, continue counting from the live dots instead of the seen dots."""
     real = Kernel._adopt
 
     def mutant(self: Kernel, fragment: Fragment) -> bool:
         changed = real(self, fragment)
-        live = [span for entry in fragment.entries.values() for span in closing(entry, Mark())]
+        live = [span for entry in fragment.entries.values() for span in covered_dots(entry, Mark())]
         others = [span for span in self.context.spans() if span[0] != self.replica]
         self.context = CausalContext(live + others)
         return changed
@@ -180,8 +179,8 @@ def gives_a_dot_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Kernel, "_adopt", mutant)
 
 
-def says_nothing_in_deltas_of_its_context(patch: pytest.MonkeyPatch) -> None:
-    """A delta that knows just its own events does not bury what they replaced."""
+def omits_context_from_deltas(patch: pytest.MonkeyPatch) -> None:
+    """Limit a delta's context to its own dots, so replaced writes are not removed."""
     parts = vars(Delta)["parts"]
 
     def mutant(self: Delta) -> tuple[Fragment, ...]:
@@ -195,18 +194,18 @@ def says_nothing_in_deltas_of_its_context(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Delta, "parts", property(mutant))
 
 
-def forgets_keys_that_were_written(patch: pytest.MonkeyPatch) -> None:
-    """The sorted index is never brought up to date."""
+def never_updates_key_index(patch: pytest.MonkeyPatch) -> None:
+    """Never update the sorted key index."""
     patch.setattr(KeyOrder, "note", lambda self, *keys: None)
 
 
-def encodes_in_the_order_of_events(patch: pytest.MonkeyPatch) -> None:
-    """Writes are encoded in the order of their arrival, which differs between replicas."""
-    patch.setattr(codec, "_in_order", lambda replicas, counters: True)
+def encodes_in_arrival_order(patch: pytest.MonkeyPatch) -> None:
+    """Encode writes in arrival order, which differs between replicas."""
+    patch.setattr(codec, "_is_sorted_single_replica", lambda replicas, counters: True)
 
 
-def believes_in_writes_that_were_not_seen(patch: pytest.MonkeyPatch) -> None:
-    """The decoder lets a write live that the message says it has not seen."""
+def accepts_writes_outside_context(patch: pytest.MonkeyPatch) -> None:
+    """Make the decoder accept a live write outside the message's context."""
     patch.setattr(CausalContext, "holds", lambda self, replica, low, high: True)
 
 
@@ -214,38 +213,38 @@ def believes_in_writes_that_were_not_seen(patch: pytest.MonkeyPatch) -> None:
 
 
 def sends_a_batch_in_parts(patch: pytest.MonkeyPatch) -> None:
-    """Each key of a batch goes by itself, and no message says what it needs."""
-    patch.setattr(Batches, "arrange", lambda self, leaves: ([[key] for key in leaves], {}))
+    """Send each key of a batch separately, without listing the batch as a dependency."""
+    patch.setattr(BatchIndex, "group_keys", lambda self, leaves: ([[key] for key in leaves], {}))
 
 
 def passes_a_batch_on_in_parts(patch: pytest.MonkeyPatch) -> None:
-    """A replica forgets which of the writes of others belong together."""
+    """Forget which received writes belong to the same batch."""
     patch.setattr(Store, "_join_leaves", Kernel._join_leaves)
 
 
-def takes_parts_of_batches(patch: pytest.MonkeyPatch) -> None:
-    """A replica takes a later change of a key without the batch that it follows."""
+def accepts_partial_batches(patch: pytest.MonkeyPatch) -> None:
+    """Accept a later update of a key without the preceding batch."""
     patch.setattr(Store, "lacks_batches", lambda self, fragment: False)
 
 
 def forgets_a_key_when_it_undoes(patch: pytest.MonkeyPatch) -> None:
-    """After an error, the last key that a batch changed keeps its new value."""
-    real = Store._undo
+    """Skip the last modified key when a batch is rolled back."""
+    real = Store._roll_back
 
-    def mutant(self: Store, attempt: Attempt, *, goes_on: bool = False) -> None:
-        if attempt.before:
-            attempt.before.popitem()
-        real(self, attempt, goes_on=goes_on)
+    def mutant(self: Store, open_batch: OpenBatch, *, keep_open: bool = False) -> None:
+        if open_batch.before:
+            open_batch.before.popitem()
+        real(self, open_batch, keep_open=keep_open)
 
-    patch.setattr(Store, "_undo", mutant)
+    patch.setattr(Store, "_roll_back", mutant)
 
 
-def stamps_each_write_of_a_batch(patch: pytest.MonkeyPatch) -> None:
-    """The writes of a batch keep the time stamps that they had in its block."""
-    real = Attempt.changes
+def timestamps_batch_writes_individually(patch: pytest.MonkeyPatch) -> None:
+    """Keep the individual timestamps of a batch's writes instead of using a single timestamp."""
+    real = OpenBatch.changes
 
-    def mutant(self: Attempt, entries: Any) -> Any:
+    def mutant(self: OpenBatch, entries: Any) -> Any:
         writes, removals = real(self, entries)
         return [(key, payload, entries[key][0][0]) for key, payload, _ in writes], removals
 
-    patch.setattr(Attempt, "changes", mutant)
+    patch.setattr(OpenBatch, "changes", mutant)

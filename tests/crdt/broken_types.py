@@ -1,4 +1,4 @@
-"""Broken policies of the types; `mutants.py` says which test notices each."""
+"""Mutants of the CRDT types. `mutants.py` pairs each mutant with its catching test."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ Join = Callable[..., Entry]
 
 
 def _join_with(patch: pytest.MonkeyPatch, mutant: Join) -> None:
-    """Entries are joined by states, and by deltas with each other."""
+    """Replace `join_entries` both for merging states and for joining deltas."""
     patch.setattr("coterie.crdt.kernel.join_entries", mutant)
     patch.setattr("coterie.crdt.fragment.join_entries", mutant)
 
 
 def drops_the_losing_sibling(patch: pytest.MonkeyPatch) -> None:
-    """Of concurrent writes only the latest is kept: until a delete comes that saw just that one."""
+    """Keep only the latest concurrent write. This shows when a delete has seen only the winner."""
 
     def mutant(mine: Entry, *others: Any) -> Entry:
         joined = join_entries(mine, *others)
@@ -41,8 +41,8 @@ def drops_the_losing_sibling(patch: pytest.MonkeyPatch) -> None:
     _join_with(patch, mutant)
 
 
-def lets_arrival_decide_between_equal_stamps(patch: pytest.MonkeyPatch) -> None:
-    """Of two writes with one time stamp the one that was there first comes first."""
+def breaks_ties_by_arrival(patch: pytest.MonkeyPatch) -> None:
+    """Break timestamp ties by arrival order."""
 
     def mutant(mine: Entry, *others: Any) -> Entry:
         joined = join_entries(mine, *others)
@@ -52,7 +52,7 @@ def lets_arrival_decide_between_equal_stamps(patch: pytest.MonkeyPatch) -> None:
 
 
 def lets_removals_win(patch: pytest.MonkeyPatch) -> None:
-    """A key that has nothing there is taken for removed, whether it was seen there or not."""
+    """Treat a remotely empty key as removed, even if the remote side never saw the key."""
 
     def mutant(mine: Entry, *others: Any) -> Entry:
         *_, theirs, _ = others
@@ -62,12 +62,12 @@ def lets_removals_win(patch: pytest.MonkeyPatch) -> None:
 
 
 def lets_disabling_win(patch: pytest.MonkeyPatch) -> None:
-    """The same for flags; it is one kernel."""
+    """Let a disable win. Flags use the same kernel as sets, so the defect is the same."""
     lets_removals_win(patch)
 
 
-def deletes_without_a_trace(patch: pytest.MonkeyPatch) -> None:
-    """A delete in a map is an observed removal and no write: a put that is earlier survives it."""
+def deletes_without_a_tombstone(patch: pytest.MonkeyPatch) -> None:
+    """Delete map entries by observed removal, so that an older concurrent put survives."""
 
     def mutant(self: LWWMap, key: str | bytes) -> Delta:
         if key not in self:
@@ -77,34 +77,34 @@ def deletes_without_a_trace(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LWWMap, "delete", mutant)
 
 
-def resets_without_a_baseline(patch: pytest.MonkeyPatch) -> None:
-    """A reset removes the parts: an increment that has not seen it brings all of its own back."""
+def resets_without_a_tombstone(patch: pytest.MonkeyPatch) -> None:
+    """Reset by removing the parts, so that a concurrent increment restores its entire part."""
     patch.setattr(PNCounter, "reset", lambda self: self._change([], list(self._keys())))
 
 
-def sums_concurrent_baselines(patch: pytest.MonkeyPatch) -> None:
-    """Two resets that saw the same subtract it twice."""
+def sums_concurrent_resets(patch: pytest.MonkeyPatch) -> None:
+    """Subtract the same amount twice if two concurrent resets have both seen the amount."""
 
     def mutant(entry: Entry) -> Part:
         parts = [write[3] for write in entry] or [(0, 0, 0, 0)]
         up, down = (max(part[at] for part in parts) for at in (0, 1))
         return up, down, sum(part[2] for part in parts), sum(part[3] for part in parts)
 
-    patch.setattr("coterie.crdt.counter._joined", mutant)
+    patch.setattr("coterie.crdt.counter._merge_parts", mutant)
 
 
 def sums_concurrent_parts(patch: pytest.MonkeyPatch) -> None:
-    """Concurrent totals of one replica are added, though one of them contains the other."""
+    """Add up the concurrent totals of a part, although the later total includes the earlier."""
 
     def mutant(entry: Entry) -> Part:
         up, down, up_reset, down_reset = (sum(write[3][at] for write in entry) for at in range(4))
         return up, down, up_reset, down_reset
 
-    patch.setattr("coterie.crdt.counter._joined", mutant)
+    patch.setattr("coterie.crdt.counter._merge_parts", mutant)
 
 
 def deletes_only_the_first_level(patch: pytest.MonkeyPatch) -> None:
-    """A delete in a map of values leaves what is in a map below the key."""
+    """Skip nested maps when an `ORMap` key is deleted."""
     real = ORMap.delete
 
     def mutant(self: ORMap, key: str | bytes) -> Delta:
@@ -124,12 +124,12 @@ def deletes_only_the_first_level(patch: pytest.MonkeyPatch) -> None:
 
 
 def spends_without_rights(patch: pytest.MonkeyPatch) -> None:
-    """A bounded counter allows every replica to subtract up to the whole value."""
-    patch.setattr(BoundedCounter, "_spend", lambda self, n: None)
+    """Let every replica of a bounded counter decrement without rights."""
+    patch.setattr(BoundedCounter, "_require_rights", lambda self, n: None)
 
 
-def hands_on_and_keeps(patch: pytest.MonkeyPatch) -> None:
-    """A replica keeps the rights that it transfers."""
+def keeps_transferred_rights(patch: pytest.MonkeyPatch) -> None:
+    """Let a replica keep its rights after a transfer."""
 
     def mutant(self: BoundedCounter) -> int:
         rows = self._rows()
@@ -140,8 +140,8 @@ def hands_on_and_keeps(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(BoundedCounter, "rights", property(mutant))
 
 
-def shows_one_of_the_concurrent_values(patch: pytest.MonkeyPatch) -> None:
-    """A register that was to show all concurrent values shows the first."""
+def hides_concurrent_values(patch: pytest.MonkeyPatch) -> None:
+    """Make a multi-value register return only its first value."""
     real = vars(MVRegister)["value"]
 
     def mutant(self: MVRegister) -> list[Value]:
@@ -151,8 +151,8 @@ def shows_one_of_the_concurrent_values(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(MVRegister, "value", property(mutant))
 
 
-def follows_any_clock(patch: pytest.MonkeyPatch) -> None:
-    """One stamp from the far future drags this clock, and all keys, along."""
+def ignores_drift_limit(patch: pytest.MonkeyPatch) -> None:
+    """Let a timestamp from the far future advance the clock, which affects all keys."""
 
     def mutant(self: HybridClock, stamps: Collection[int]) -> None:
         self._last = max([self._last, *stamps])
@@ -160,27 +160,27 @@ def follows_any_clock(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(HybridClock, "observe", mutant)
 
 
-def stamps_with_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
-    """A write is not later than the one it replaces, when that came from a clock ahead."""
+def ignores_replaced_timestamp(patch: pytest.MonkeyPatch) -> None:
+    """Ignore the timestamp of the replaced write, even if it came from a fast clock."""
     real = HybridClock.tick
     patch.setattr(HybridClock, "tick", lambda self, after=0: real(self))
 
 
-def shows_what_has_ended(patch: pytest.MonkeyPatch) -> None:
-    """Reads do not look at the clock."""
+def shows_expired_writes(patch: pytest.MonkeyPatch) -> None:
+    """Ignore the clock in reads, so nothing expires."""
     patch.setattr(HybridClock, "present", lambda self: 0)
 
 
-def drops_what_others_may_lack(patch: pytest.MonkeyPatch) -> None:
-    """A write is dropped as soon as it has ended here."""
-    honest = Store.drop_ended
+def drops_expired_writes_early(patch: pytest.MonkeyPatch) -> None:
+    """Drop a write immediately after local expiry."""
+    real = Store.drop_ended
 
     def drop_ended(self: Store, key: bytes, *, at_once: bool) -> bool:
-        return honest(self, key, at_once=True)
+        return real(self, key, at_once=True)
 
     patch.setattr(Store, "drop_ended", drop_ended)
 
 
-def compares_what_ends(patch: pytest.MonkeyPatch) -> None:
-    """Writes with an end count in the hashes that members compare."""
+def hashes_expiring_writes(patch: pytest.MonkeyPatch) -> None:
+    """Include expiring writes in the hashes that members compare."""
     patch.setattr("coterie.crdt.leaf_hashes.lasting", lambda entry: entry)

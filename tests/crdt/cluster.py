@@ -1,7 +1,7 @@
-"""A few real stores that write, push and pull over a network that loses, repeats and reorders.
+"""Real stores that write, push and pull over a network that drops, duplicates and reorders.
 
-A port of the executable specification of the synchronisation rules (R1 to R5 and R7). Removals with
-a token (R6) are left out: the product does not have them.
+This is a port of the executable specification of the synchronization rules (R1 to R5 and R7).
+Removal with a token (R6) is omitted, because coterie does not implement it.
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ Step = tuple[Any, ...]
 
 replicas = st.integers(0, SIZE - 1)
 keys = st.sampled_from(KEYS)
-chances = st.integers(0, 2**16)
+seeds = st.integers(0, 2**16)
 
 steps = st.one_of(
     st.tuples(st.just("write"), replicas, keys),
     st.tuples(st.just("remove"), replicas, keys),
-    st.tuples(st.just("push"), replicas, replicas, chances),
-    st.tuples(st.just("pull"), replicas, replicas, chances),
-    st.tuples(st.just("pull"), replicas, replicas, chances),
-    st.tuples(st.just("redeliver"), replicas, chances),
+    st.tuples(st.just("push"), replicas, replicas, seeds),
+    st.tuples(st.just("pull"), replicas, replicas, seeds),
+    st.tuples(st.just("pull"), replicas, replicas, seeds),
+    st.tuples(st.just("redeliver"), replicas, seeds),
 )
 
-cuts = st.one_of(
+steps_with_truncation = st.one_of(
     steps,
     st.tuples(st.just("cut"), replicas),
     st.tuples(st.just("cut"), replicas),
-    st.tuples(st.just("cut_by_force"), replicas),
-    st.tuples(st.just("compare"), replicas, replicas, chances),
+    st.tuples(st.just("force_cut"), replicas),
+    st.tuples(st.just("range_sync"), replicas, replicas, seeds),
 )
-"""Steps of stores that cut their logs, and compare all keys where that is needed."""
+"""Steps that also truncate logs, and run a range sync where needed."""
 
 
 def leaf_key(name: str) -> bytes:
-    """The key that a store keeps element `name` of the set "s" under."""
+    """Return the store key of the element `name` in the set "s"."""
     return close(encode_key("s")) + bytes([ORSet.KIND]) + element_to_key(name)
 
 
@@ -57,102 +57,103 @@ def make(name: str) -> Store:
     return Store(name, HybridClock(lambda: 1000))
 
 
-def held(store: Store) -> dict[bytes, set[Dot]]:
-    """The dots that live in a store, by key."""
+def live_dots(store: Store) -> dict[bytes, set[Dot]]:
+    """Return the live dots of `store`, by key."""
     return {
         key: {(replica, counter) for _, replica, counter, _ in entry}
         for key, entry in store.entries.items()
     }
 
 
-def pull(giver: Store, taker: Store) -> None:
-    """The taker gets everything it lacks, in as many messages as that takes."""
+def pull(sender: Store, receiver: Store) -> None:
+    """Send `receiver` all missing updates, in as many messages as necessary."""
     more = True
     while more:
-        if giver.is_behind(taker.context):
-            compare(giver, taker)
+        if sender.is_behind(receiver.context):
+            range_sync(sender, receiver)
             continue
-        keys, more = giver.missing(taker.context)
-        taker.join(decode_fragment(message(giver, keys)))
-    taker.prune()
-    taker.check()
+        keys, more = sender.missing(receiver.context)
+        receiver.join(decode_fragment(message(sender, keys)))
+    receiver.prune()
+    receiver.check()
 
 
 BOUNDS = [b"", *(leaf_key(key) for key in KEYS[1:]), None]
 
 
-def compare(giver: Store, taker: Store, *numbers: int, goes_on: bool = False) -> None:
-    """The taker takes ranges of keys as the giver has them; by default all."""
-    if not goes_on:
-        taker.comparer.begin()
-        if len(taker.entries) % 2:
-            taker.comparer.here = None  # as where much is known
-    for number in numbers or range(len(BOUNDS) - 1):
+def range_sync(sender: Store, receiver: Store, *range_indexes: int, resume: bool = False) -> None:
+    """Sync the key ranges with the given indexes from `sender` to `receiver`. Defaults to all."""
+    if not resume:
+        receiver.comparer.begin()
+        if len(receiver.entries) % 2:
+            # Half of the time, take the code path of a replica with many keys.
+            receiver.comparer.here = None
+    for number in range_indexes or range(len(BOUNDS) - 1):
         low, high = BOUNDS[number : number + 2]
-        data = message(giver, dict.fromkeys(giver.hashes.range_keys(low, high), ()))
-        taker.comparer.join_range((low, high), decode_fragment(data))
-        if taker.comparer.progress is None:
+        data = message(sender, dict.fromkeys(sender.hashes.range_keys(low, high), ()))
+        receiver.comparer.join_range((low, high), decode_fragment(data))
+        if receiver.comparer.progress is None:
             return
 
 
 class Cluster:
-    """Stores, the messages sent, and the truth: every event, and the dots that it replaced."""
+    """The stores, all messages sent, and an oracle that records every write and replacement."""
 
     def __init__(self) -> None:
         self.stores = [make(f"r{i}") for i in range(SIZE)]
         self.sets = [store.open("s", ORSet) for store in self.stores]
         self.wire: list[bytes] = []
-        self.comparing: dict[int, int] = {}
-        """The store with which each one compares its keys."""
+        self.sync_peers: dict[int, int] = {}
+        """The peer of each store's current range sync."""
         self.writes: dict[Dot, str] = {}
-        self.covered: set[Dot] = set()
+        self.replaced: set[Dot] = set()
         self.seen: dict[tuple[int, int], CausalContext] = {}
-        """What one store knows that another has seen."""
+        """The context that store `i` believes store `j` has, by `(i, j)`."""
 
-    def play(self, history: list[Step]) -> Cluster:
+    def run(self, history: list[Step]) -> Cluster:
         for kind, *arguments in history:
             getattr(self, kind)(*arguments)
             for store in self.stores:
                 store.check()
         return self
 
-    # Local events.
+    # Local updates.
 
     def write(self, i: int, key: str) -> None:
-        self._happens(i, key)
+        self._record_replaced(i, key)
         self.sets[i].add(key)
         store = self.stores[i]
         self.writes[store.replica, store.context.last(store.replica)] = key
 
     def remove(self, i: int, key: str) -> None:
-        self._happens(i, key)
+        self._record_replaced(i, key)
         self.sets[i].discard(key)
 
-    def _happens(self, i: int, key: str) -> None:
-        self.covered |= held(self.stores[i]).get(leaf_key(key), set())
+    def _record_replaced(self, i: int, key: str) -> None:
+        self.replaced |= live_dots(self.stores[i]).get(leaf_key(key), set())
 
     # The network.
 
-    def push(self, i: int, j: int, chance: int) -> None:
-        """A store sends its writes since the last push to one other; the message may be lost."""
+    def push(self, i: int, j: int, seed: int) -> None:
+        """Send the unsent updates of store `i` to store `j`. Messages may be lost."""
         if i != j:
-            self._send(i, j, self.stores[i].take_unsent(), Random(chance))
+            self._send(i, j, self.stores[i].take_unsent(), Random(seed))
 
-    def pull(self, i: int, j: int, chance: int, *, lossless: bool = False) -> None:
-        """A store asks another for all that it lacks, and gets parts of the answer in any order."""
+    def pull(self, i: int, j: int, seed: int, *, lossless: bool = False) -> None:
+        """Send store `j` its missing updates from store `i`, with loss and reordering."""
         if i != j:
             if lossless and self.stores[j].comparer.progress is not None:
-                compare(self.stores[i], self.stores[j])
+                range_sync(self.stores[i], self.stores[j])
             self.seen[i, j] = self.stores[j].context.copy()
             if self.stores[i].is_behind(self.stores[j].context):
                 if lossless:
                     pull(self.stores[i], self.stores[j])
                 return
             missing = self.stores[i].missing(self.stores[j].context)
-            self._send(i, j, missing.keys, None if lossless else Random(chance))
+            self._send(i, j, missing.keys, None if lossless else Random(seed))
 
     def cut(self, i: int) -> None:
-        """A store cuts its log where all others are known to have seen it."""
+        """Truncate the log of store `i` at the updates known to be on all its peers."""
         store, known = self.stores[i], [self.seen.get((i, j)) for j in range(SIZE) if j != i]
         stable = store.context.copy()
         for context in known:
@@ -162,26 +163,26 @@ class Cluster:
         while store.cut(stable):
             pass
 
-    def cut_by_force(self, i: int) -> None:
-        """A store waits for the others no longer."""
+    def force_cut(self, i: int) -> None:
+        """Truncate the entire log of store `i` without waiting for its peers."""
         store = self.stores[i]
         while store.cut(store.context.copy()):
             pass
 
-    def compare(self, i: int, j: int, chance: int) -> None:
-        """A store takes one range of keys as another has it."""
+    def range_sync(self, i: int, j: int, seed: int) -> None:
+        """Sync one key range from store `i` to store `j`."""
         if i != j and (
             self.stores[j].comparer.progress or self.stores[i].is_behind(self.stores[j].context)
         ):
-            number = chance % (len(BOUNDS) - 1)
-            goes_on = self.stores[j].comparer.progress is not None and self.comparing.get(j) == i
-            compare(self.stores[i], self.stores[j], number, goes_on=goes_on)
-            self.comparing[j] = i
+            number = seed % (len(BOUNDS) - 1)
+            resume = self.stores[j].comparer.progress is not None and self.sync_peers.get(j) == i
+            range_sync(self.stores[i], self.stores[j], number, resume=resume)
+            self.sync_peers[j] = i
 
-    def redeliver(self, j: int, chance: int) -> None:
-        """An old message arrives, at any store."""
+    def redeliver(self, j: int, seed: int) -> None:
+        """Deliver an arbitrary old message to store `j`."""
         if self.wire:
-            self._receive(j, self.wire[chance % len(self.wire)])
+            self._receive(j, self.wire[seed % len(self.wire)])
 
     def _send(
         self, i: int, j: int, keys: dict[bytes, tuple[Span, ...]], random: Random | None
@@ -198,7 +199,7 @@ class Cluster:
     def _datagrams(
         self, store: Store, keys: list[tuple[bytes, tuple[Span, ...]]], random: Random | None
     ) -> Iterator[bytes]:
-        """At most two keys each."""
+        """Yield messages with at most two keys each."""
         if random is not None:
             random.shuffle(keys)
         for at in range(0, len(keys), 2):
@@ -207,32 +208,30 @@ class Cluster:
     def _receive(self, j: int, datagram: bytes) -> None:
         self.stores[j].join(decode_fragment(datagram))
 
-    # Afterwards.
+    # Convergence and verification.
 
     def settle(self, first: int = 0) -> None:
-        """Without faults, all stores pull from all others until none lacks anything; with `first`,
-        those before it are lost.
-        """
+        """Pull between all pairs without faults. Stores before index `first` count as lost."""
         for _ in range(SIZE):
             for i in range(first, SIZE):
                 for j in range(first, SIZE):
                     self.pull(i, j, 0, lossless=True)
 
-    def truth(self) -> dict[bytes, set[Dot]]:
-        """The live dots: writes that no event replaced."""
+    def expected_dots(self) -> dict[bytes, set[Dot]]:
+        """Return the expected live dots: the writes that no update has replaced."""
         live: dict[bytes, set[Dot]] = defaultdict(set)
         for dot, key in self.writes.items():
-            if dot not in self.covered:
+            if dot not in self.replaced:
                 live[leaf_key(key)].add(dot)
         return live
 
     def verify(self) -> None:
-        """Every store holds exactly what lives, and nothing besides its context."""
-        truth = self.truth()
+        """Assert that all stores have the expected live dots, equal contexts and no leftovers."""
+        expected_dots = self.expected_dots()
         first = self.stores[0]
         for store in self.stores:
             store.check()
-            assert held(store) == truth
+            assert live_dots(store) == expected_dots
             assert store.context == first.context
             assert not store.extra
             assert store.comparer.progress is None

@@ -1,8 +1,8 @@
-"""Hypothesis profiles for these tests: the same examples in every run, and none judged by time.
+"""Hypothesis profiles. Examples are the same in every run, and no test has a deadline.
 
-`make test` draws 12 examples of each property, because many laws apply to each type. A build draws
-100 (`HYPOTHESIS_PROFILE=ci`), and `make long` 120 (`many`). `explore` draws new examples in each
-run.
+`make test` draws only 12 examples per property, because many laws apply to each type. CI draws 100
+(`HYPOTHESIS_PROFILE=ci`), and `make long` draws 120 (`many`). The `explore` profile draws new
+examples in every run.
 """
 
 from __future__ import annotations
@@ -35,6 +35,6 @@ settings.register_profile(
 )
 settings.load_profile(PROFILE)
 
+# By default, Hypothesis also draws constants found in the loaded source code. That takes seconds,
+# and makes the examples differ between workers and after unrelated edits.
 providers._get_local_constants = Constants
-"""Hypothesis would also draw the numbers in all source that is loaded: other examples whenever one
-changes, and in each worker, after seconds of reading."""

@@ -1,4 +1,4 @@
-"""Corrupted bytes, as from a broken disk or network."""
+"""A Hypothesis strategy that corrupts bytes, as a faulty disk or network would."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from hypothesis import strategies as st
 
 @st.composite
 def mutated(draw: st.DrawFn, data: bytes) -> bytes:
-    """Some bytes changed, cut out or put in."""
-    spoiled = bytearray(data)
+    """Replace, delete, insert or bit-flip a few bytes of `data`."""
+    corrupted = bytearray(data)
     for _ in range(draw(st.integers(1, 3))):
-        at, kind = draw(st.integers(0, len(spoiled))), draw(st.integers(0, 3))
+        at, kind = draw(st.integers(0, len(corrupted))), draw(st.integers(0, 3))
         if kind == 0:
-            spoiled[at : at + 1] = draw(st.binary(min_size=1, max_size=1))
+            corrupted[at : at + 1] = draw(st.binary(min_size=1, max_size=1))
         elif kind == 1:
-            del spoiled[at : at + draw(st.integers(1, 4))]
+            del corrupted[at : at + draw(st.integers(1, 4))]
         elif kind == 2:
-            spoiled[at:at] = draw(st.binary(min_size=1, max_size=4))
-        elif at < len(spoiled):
-            spoiled[at] ^= 1 << draw(st.integers(0, 7))
-    return bytes(spoiled)
+            corrupted[at:at] = draw(st.binary(min_size=1, max_size=4))
+        elif at < len(corrupted):
+            corrupted[at] ^= 1 << draw(st.integers(0, 7))
+    return bytes(corrupted)

@@ -1,4 +1,4 @@
-"""A disk in memory that can be read as it was after any transaction."""
+"""An in-memory disk whose contents can be read as of any transaction."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.crdt.cluster import make
 
 
 class Disk:
-    """Transactions as they were committed."""
+    """A list of committed transactions."""
 
     def __init__(self) -> None:
         self.transactions: list[list[tuple[bytes, bytes | None]]] = []
@@ -17,7 +17,7 @@ class Disk:
             self.transactions.append(records)
 
     def read(self, transactions: int) -> dict[bytes, bytes]:
-        """What a crash after that many transactions leaves."""
+        """Return the records that a crash after the first `transactions` commits would leave."""
         records: dict[bytes, bytes] = {}
         for transaction in self.transactions[:transactions]:
             for key, value in transaction:
@@ -28,7 +28,7 @@ class Disk:
         return records
 
 
-def loaded(records: dict[bytes, bytes], name: str) -> Store:
+def load_store(records: dict[bytes, bytes], name: str) -> Store:
     store = make(name)
     store.load(records)
     store.check()

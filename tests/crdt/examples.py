@@ -1,11 +1,11 @@
-"""The number of examples for the properties that need more than the laws do."""
+"""Example counts for properties that need more examples than the profile's default."""
 
 from hypothesis import settings
 
 from tests.crdt.conftest import PROFILE
 
 SCALE = 1 if PROFILE == "ci" else settings().max_examples // 12
-"""The factor for slow tests. A build raises only the minimum number of examples."""
+"""The multiplier for slow tests. The CI profile raises only the minimum number of examples."""
 
 
 def at_least(examples):

@@ -1,8 +1,8 @@
-"""Any bytes give a sound value or `CrdtError`, and nothing else; `make fuzz` looks for others.
+"""Fuzzes the decoders: any input must yield a valid value or `CrdtError`. Run with `make fuzz`.
 
-The seeds are real encodings: states and deltas of every type, and messages of stores. The fuzzer
-changes them guided by which lines of `crdt` they reach. Without atheris (it is no dependency, see
-the Makefile) the module says so and ends.
+The seed corpus consists of real encodings: states and deltas of every type, and store messages. The
+fuzzer mutates them, guided by line coverage of `crdt`. It requires atheris, which is not a
+dependency (see the Makefile). Without atheris, this module prints a hint and exits.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from coterie.crdt.codec import encode
 from coterie.crdt.schema import TYPES
 from coterie.crdt.store_format import STORE, decode_fragment
 from tests.crdt import messages
-from tests.crdt.fuzz_seeds import clock, restructured, seeds
+from tests.crdt.fuzz_seeds import clock, mutate_structure, seeds
 
-MEMORY_MAX = 2 * 1024**3
-"""What a few kilobytes must never come near; the fuzzer itself needs a tenth of it."""
+MAX_MEMORY_BYTES = 2 * 1024**3
+"""Address space limit, far above what a small input may need. The fuzzer uses a tenth of it."""
 
-INPUT_BYTES_MAX = 4096
+MAX_INPUT_BYTES = 4096
 
 
 def state(kind: type[Replicated], data: bytes) -> None:
-    """A whole state: sound, one form, and merged with itself no news."""
+    """Check that a decoded full state is valid, round-trips, and merges idempotently."""
     try:
         value = kind.from_bytes(data, "x", clock=clock())
     except CrdtError:
         return
-    _sound(value)
+    _assert_valid(value)
     again = kind.from_bytes(value.to_bytes(), "y", clock=clock())
     assert again.to_bytes() == value.to_bytes()
     again.merge(value)
@@ -43,7 +43,7 @@ def state(kind: type[Replicated], data: bytes) -> None:
 
 
 def delta(data: bytes) -> None:
-    """A delta of any type: the same, and merged twice no news."""
+    """Check that a decoded delta of any type round-trips and merges idempotently."""
     try:
         change = Delta.from_bytes(data)
     except CrdtError:
@@ -53,11 +53,11 @@ def delta(data: bytes) -> None:
     value.merge(change)
     assert not value.merge(change)
     assert not value.merge(change.join(change))
-    _sound(value)
+    _assert_valid(value)
 
 
 def message(data: bytes) -> None:
-    """A message of a store: a second join changes nothing, and its events can be sent on."""
+    """Check that a decoded store message merges idempotently and can be forwarded."""
     try:
         fragment = decode_fragment(data)
     except CrdtError:
@@ -69,12 +69,12 @@ def message(data: bytes) -> None:
     store.join(fragment)
     assert not store.join(fragment)
     store.check()
-    _told_to_others(store)
+    _check_forwarding(store)
     for name, kind in [*store.types()]:
-        _sound(store.open(name, kind))
+        _assert_valid(store.open(name, kind))
 
 
-def _told_to_others(store: Store) -> None:
+def _check_forwarding(store: Store) -> None:
     other, more = Store("y", clock()), True
     while more:
         keys, more = store.missing(other.context)
@@ -82,46 +82,50 @@ def _told_to_others(store: Store) -> None:
     assert {*other.entries} <= {*store.entries}
 
 
-def _sound(value: Replicated) -> None:
+def _assert_valid(value: Replicated) -> None:
     value._kernel.check()
     assert value.value is not ...
     assert value.residue >= 0
 
 
 def check(data: bytes) -> None:
-    """All three readers get the same bytes; the first bytes of a state have its type."""
+    """Feed `data` to all three decoders."""
     delta(data)
     message(data)
-    kind = TYPES.get(data[2]) if len(data) > 2 else None  # format, array, kind
+    # The first three bytes are the format version, the array header and the kind.
+    kind = TYPES.get(data[2]) if len(data) > 2 else None
     if kind is not None:
         state(kind, data)
 
 
 def fuzz(corpus: str, seconds: str) -> None:
-    """Never returns: the fuzzer ends the process when the time is over, or with what it found."""
+    """Run the fuzzer. Never returns: it exits the process on timeout or on the first finding."""
     import atheris  # type: ignore[import-not-found,import-untyped,unused-ignore]
 
-    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_MAX, MEMORY_MAX))
+    resource.setrlimit(resource.RLIMIT_AS, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
     atheris.instrument_all()
-    options = [f"-max_total_time={seconds}", f"-max_len={INPUT_BYTES_MAX}", "-timeout=5"]
+    options = [f"-max_total_time={seconds}", f"-max_len={MAX_INPUT_BYTES}", "-timeout=5"]
     options += ["-print_final_stats=1", "-rss_limit_mb=1024"]
 
-    def mutate(data: bytes, size_max: int, seed: int) -> bytes:
+    def mutate(data: bytes, max_size: int, seed: int) -> bytes:
         random = Random(seed)
         if random.random() < 0.2:
             return atheris.Mutate(data, len(data))  # type: ignore[no-any-return]
-        return restructured(data, random)[:size_max]
+        return mutate_structure(data, random)[:max_size]
 
     atheris.Setup([sys.argv[0], *options, corpus], check, custom_mutator=mutate)
     atheris.Fuzz()
 
 
 def main(seconds: str = "60") -> int:
-    """Fuzz for so many seconds, in a process of its own because that ends abruptly; what is found
-    is left in the working directory.
+    """Fuzz for `seconds` in a subprocess, because the fuzzer exits abruptly.
+
+    Failing inputs are written to the working directory.
     """
     if find_spec("atheris") is None:
-        print("atheris is not installed here: `make fuzz` installs it where there is a wheel")
+        print(
+            "atheris is not installed; run `make fuzz`, which installs it if a wheel is available"
+        )
         return 1
     with TemporaryDirectory() as corpus:
         for number, data in enumerate(dict.fromkeys(seeds())):

@@ -1,4 +1,4 @@
-"""What the fuzzer begins with, encodings that our own writers made, and changes of their parts."""
+"""The fuzzer's seed corpus, and a mutator that understands the msgpack structure."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from coterie.crdt.schema import TYPES
 from tests.crdt.messages import message
 
 SEEDS = 40
-"""How many histories the seeds are taken from, of every type."""
+"""The number of random histories per type from which the corpus is built."""
 
 
 def clock() -> HybridClock:
-    """A clock that stands still, so that a crash can be repeated."""
+    """Return a frozen clock, so that crashes are reproducible."""
     return HybridClock(lambda: 1000)
 
 
 def seeds() -> Iterator[bytes]:
-    """Encodings as our own writers make them."""
+    """Yield valid encodings of states, deltas and store messages."""
     for number in range(SEEDS):
         random = Random(number)
         for kind in TYPES.values():
@@ -49,42 +49,42 @@ def _messages(random: Random) -> Iterator[bytes]:
 Changes = Callable[[Any, Random], Delta]
 
 
-def _counted(value: Any, random: Random) -> Delta:
+def _change_counter(value: Any, random: Random) -> Delta:
     amount = random.randrange(9)
     if random.random() < 0.5 or not hasattr(value, "decrement") or hasattr(value, "rights"):
         return value.increment(amount)  # type: ignore[no-any-return]
     return value.reset() if random.random() < 0.3 else value.decrement(amount)  # type: ignore[no-any-return]
 
 
-def _set(value: Any, random: Random) -> Delta:
+def _change_set(value: Any, random: Random) -> Delta:
     element = random.choice([1, "x", b"y", (1, 2)])
     return value.add(element) if random.random() < 0.7 else value.discard(element)  # type: ignore[no-any-return]
 
 
-def _put(value: Any, random: Random) -> Delta:
+def _change_map(value: Any, random: Random) -> Delta:
     key = random.choice(["k", "l", b"k"])
     if key in value and random.random() < 0.3:
         return value.delete(key)  # type: ignore[no-any-return]
     return value.put(key, random.choice([None, "v", [1, {"a": 2.5}]]))  # type: ignore[no-any-return]
 
 
-def _within(value: Any, random: Random) -> Delta:
+def _change_nested(value: Any, random: Random) -> Delta:
     if len(value) and random.random() < 0.2:
         return value.delete(next(iter(value)))  # type: ignore[no-any-return]
     inner = value.map("m") if random.random() < 0.3 else value
-    accessor, change = random.choice(list(WITHIN.items()))
+    accessor, change = random.choice(list(NESTED_CHANGES.items()))
     return change(getattr(inner, accessor)(accessor), random)
 
 
-def _flag(value: Any, random: Random) -> Delta:
+def _change_flag(value: Any, random: Random) -> Delta:
     return value.enable() if random.random() < 0.7 else value.disable()  # type: ignore[no-any-return]
 
 
-def _register(value: Any, random: Random) -> Delta:
+def _change_register(value: Any, random: Random) -> Delta:
     return value.set(random.choice([1, "x", [b"y"]]))  # type: ignore[no-any-return]
 
 
-def _bounded(value: Any, random: Random) -> Delta:
+def _change_bounded(value: Any, random: Random) -> Delta:
     rights = value.rights
     if not rights or random.random() < 0.5:
         return value.increment(random.randrange(9))  # type: ignore[no-any-return]
@@ -92,21 +92,28 @@ def _bounded(value: Any, random: Random) -> Delta:
     return value.transfer(spend, "b") if random.random() < 0.5 else value.decrement(spend)  # type: ignore[no-any-return]
 
 
-WITHIN: dict[str, Changes] = {
-    "counter": _counted,
-    "flag": _flag,
-    "register": _register,
-    "mvregister": _register,
-    "set": _set,
+NESTED_CHANGES: dict[str, Changes] = {
+    "counter": _change_counter,
+    "flag": _change_flag,
+    "register": _change_register,
+    "mvregister": _change_register,
+    "set": _change_set,
 }
 BY_KIND: dict[int, Changes] = {
-    1: _counted, 2: _counted, 3: _bounded, 4: _flag, 5: _register, 6: _register, 7: _set, 8: _put,
-    9: _within,
-}  # fmt: skip
+    1: _change_counter,
+    2: _change_counter,
+    3: _change_bounded,
+    4: _change_flag,
+    5: _change_register,
+    6: _change_register,
+    7: _change_set,
+    8: _change_map,
+    9: _change_nested,
+}
 CHANGES: dict[str, Changes] = {kind.NAME: BY_KIND[number] for number, kind in TYPES.items()}
 
 
-# Changes of parts: most changes of bytes are no msgpack, and go no deeper than that.
+# Structure-aware mutation. Most byte-level mutations are invalid msgpack and reach no deeper code.
 
 
 NUMBERS = [-1, 0, 1, 2, 127, 128, 2**31, 2**62, 2**63 - 1, 2**64 - 1]
@@ -125,19 +132,19 @@ PLAIN: list[Any] = [
 ]
 
 
-def restructured(data: bytes, random: Random) -> bytes:
-    """Some parts of what is encoded are replaced, repeated, left out or exchanged."""
+def mutate_structure(data: bytes, random: Random) -> bytes:
+    """Replace, repeat, delete or swap a few elements of the msgpack structure in `data`."""
     try:
         body = msgpack.unpackb(data[1:], strict_map_key=False)
-    except Exception:  # noqa: BLE001  # it may be anything: then it stays as it is
+    except Exception:  # noqa: BLE001  # Leave undecodable input unchanged.
         return data
     for _ in range(random.randrange(1, 4)):
-        body = _changed(body, random)
+        body = _mutate(body, random)
     packed: bytes = msgpack.packb(body)
     return data[:1] + packed
 
 
-def _changed(part: Any, random: Random) -> Any:
+def _mutate(part: Any, random: Random) -> Any:
     if type(part) is list and part and random.random() < 0.9:
         at = random.randrange(len(part))
         kind = random.randrange(12)
@@ -150,7 +157,7 @@ def _changed(part: Any, random: Random) -> Any:
             swapped = list(part)
             swapped[at], swapped[other] = part[other], part[at]
             return swapped
-        return [*part[:at], _changed(part[at], random), *part[at + 1 :]]
+        return [*part[:at], _mutate(part[at], random), *part[at + 1 :]]
     if type(part) is int and random.random() < 0.8:
         return max(-(2**63), min(part + random.choice([-2, -1, 1, 2]), 2**64 - 1))
     if type(part) in (bytes, str) and random.random() < 0.6:

@@ -1,4 +1,4 @@
-"""Random histories of a few replicas of one value, played on the real types and on a reference."""
+"""Random histories of a few replicas of one value, run on the real types and on the reference."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ names = st.sampled_from(REPLICAS)
 
 
 def histories(subject: Subject, size: int = 24) -> st.SearchStrategy[History]:
-    """Changes, deltas that arrive anywhere in any order and number, and merges of whole states."""
+    """Generate local updates, delta deliveries in any order or multiplicity, and state merges."""
     step = st.one_of(
         st.tuples(st.just("change"), names, subject.changes),
         st.tuples(st.just("change"), names, subject.changes),
@@ -26,8 +26,8 @@ def histories(subject: Subject, size: int = 24) -> st.SearchStrategy[History]:
     return st.lists(step, min_size=size // 2, max_size=size)
 
 
-class World:
-    """The replicas of one value, and every delta and state that they sent."""
+class ReplicaGroup:
+    """The replicas of one value, the reference model, and every delta created so far."""
 
     def __init__(self, subject: Subject) -> None:
         self.subject = subject
@@ -35,7 +35,7 @@ class World:
         self.reference = subject.reference()
         self.deltas: list[tuple[Delta, Any]] = []
 
-    def play(self, history: History, *, checked: bool = False) -> World:
+    def run(self, history: History, *, checked: bool = False) -> ReplicaGroup:
         for step in history:
             self._step(*step)
             if checked:
@@ -54,15 +54,15 @@ class World:
             self.reference.deliver(name, event)
 
     def change(self, name: str, what: Change) -> None:
-        """A change here, refused exactly when the reference refuses it."""
+        """Apply a local update, and assert that it fails exactly if the reference rejects it."""
         delta = change(self.values[name], what)
-        told = self.reference.change(name, what, delta)
-        assert (delta is None) is (told is None)
+        reference_delta = self.reference.change(name, what, delta)
+        assert (delta is None) is (reference_delta is None)
         if delta is not None:
-            self.deltas.append((delta, told))
+            self.deltas.append((delta, reference_delta))
 
     def merge(self, name: str, other: str) -> None:
-        """A whole state arrives here."""
+        """Merge the full state of replica `other` into replica `name`."""
         self.values[name].merge(self.values[other])
         self.reference.merge(name, other)
 
@@ -72,11 +72,11 @@ class World:
         assert self.subject.shown(value) == self.reference.shown(name)
 
     def parts(self) -> list[Any]:
-        """All that can be merged: states and deltas."""
+        """Return everything that can be merged: all states and all deltas."""
         return [*self.values.values(), *(delta for delta, _ in self.deltas)]
 
     def settle(self) -> None:
-        """Merge whole states until every replica has those of all others."""
+        """Merge full states between all pairs of replicas until they converge."""
         for _ in range(2):
             for name in self.values:
                 for other in self.values:

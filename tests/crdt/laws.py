@@ -1,9 +1,9 @@
-"""Every replicated type, one line each: what changes it, how it shows, and what it ought to mean.
+"""The registry of CRDT types under test: how to update each, how to read it, and its semantics.
 
-A type that is registered here is held to all laws of `test_replicated.py`, to the naive reference
-of `reference.py`, to the machine of `test_state_machine.py` and to the decoder's promises of
-`test_codec.py`. A change is plain data, so that a failing history can be read: a method's name and
-its arguments, or for a value within maps several such calls, one after the other.
+Every type in `SUBJECTS` is checked against the laws in `test_replicated.py`, the reference model in
+`reference.py`, the state machine in `test_state_machine.py` and the decoder guarantees in
+`test_codec.py`. A change is plain data, so that a failing history is readable. It consists of a
+method name and arguments or, for a nested value, a chain of such calls.
 """
 
 from __future__ import annotations
@@ -30,11 +30,12 @@ from coterie.crdt import (
     PNCounter,
     Replicated,
 )
-from tests.crdt import reference as means
+from tests.crdt import reference as reference_model
 
 Change = tuple[Any, ...]
 
-# Few of each, so that replicas meet; and the pairs that Python holds equal but that differ.
+# The pools are small, so that replicas collide. They include values that Python considers equal but
+# coterie does not.
 ELEMENTS = [1, 1.0, True, 0.0, -0.0, math.nan, None, "", "ü", "\0", b"", b"\0\xff", (1, ("a",))]
 KEYS = ["", "a", "a\0", "ü", "\U0001f600", b"", b"a", b"\0\xff"]
 SCALARS = [None, False, -(2**63), 2**64 - 1, math.nan, -0.0, math.inf, "ü", b"\xff"]
@@ -48,39 +49,39 @@ values = st.recursive(
     max_leaves=4,
 )
 amounts = st.sampled_from([0, 1, 2, 1000, 2**40])
-few = st.integers(1, 5)
+small_amounts = st.integers(1, 5)
 
 growing_changes = st.tuples(st.just("increment"), amounts)
 counter_changes = st.one_of(
     st.tuples(st.sampled_from(["increment", "decrement"]), amounts), st.just(("reset",))
 )
 bounded_changes = st.one_of(
-    st.tuples(st.sampled_from(["increment", "decrement", "decrement"]), few),
-    st.tuples(st.just("transfer"), few, st.sampled_from([*REPLICAS, "nobody"])),
+    st.tuples(st.sampled_from(["increment", "decrement", "decrement"]), small_amounts),
+    st.tuples(st.just("transfer"), small_amounts, st.sampled_from([*REPLICAS, "nobody"])),
 )
 flag_changes = st.sampled_from([("enable",), ("disable",)])
 register_changes = st.tuples(st.just("set"), values)
-times = st.sampled_from([0.1, 30, 10**6])
-ending_register_changes = register_changes | st.tuples(st.just("set"), values, times)
+ttls = st.sampled_from([0.1, 30, 10**6])
+expiring_register_changes = register_changes | st.tuples(st.just("set"), values, ttls)
 set_changes = st.one_of(
-    st.tuples(st.just("add"), elements, times),
+    st.tuples(st.just("add"), elements, ttls),
     st.tuples(st.sampled_from(["add", "add", "discard", "remove"]), elements),
     st.just(("clear",)),
 )
 map_changes = st.one_of(
     st.tuples(st.just("put"), keys, values),
-    st.tuples(st.just("put"), keys, values, times),
+    st.tuples(st.just("put"), keys, values, ttls),
     st.tuples(st.just("delete"), keys),
     st.tuples(st.just("update"), st.dictionaries(keys, values, max_size=3)),
 )
 
-# What Python can compare, so that the plain value of a whole map can be compared, too.
+# These values compare normally in Python, so that the plain value of an entire map does too.
 plain = st.sampled_from([None, 1, "ü", b"\xff", [1, {"a": b""}]])
 distinct = st.sampled_from(["x", b"x", 2, (1, "a")])
-WITHIN = {
+NESTED_CHANGES = {
     "counter": counter_changes,
     "set": st.tuples(st.sampled_from(["add", "discard"]), distinct) | st.just(("clear",)),
-    "register": st.tuples(st.just("set"), plain) | st.tuples(st.just("set"), plain, times),
+    "register": st.tuples(st.just("set"), plain) | st.tuples(st.just("set"), plain, ttls),
     "mvregister": st.tuples(st.just("set"), plain),
     "flag": flag_changes,
 }
@@ -88,16 +89,17 @@ WITHIN = {
 
 @st.composite
 def nested_changes(draw: st.DrawFn) -> Change:
-    """A change below up to three maps: of a leaf, or that a key is deleted.
+    """Generate an update or a delete that is nested in up to three maps.
 
-    Most names are used with one type, so that few changes are refused, and some with all.
+    Most names are used with a single type, so that few changes are rejected. A few names are used
+    with every type.
     """
     maps = [("map", name) for name in draw(st.lists(_names("map"), max_size=3))]
-    accessor = draw(st.sampled_from([*WITHIN, "counter", "delete", "delete"]))
+    accessor = draw(st.sampled_from([*NESTED_CHANGES, "counter", "delete", "delete"]))
     if accessor == "delete":
-        kind = draw(st.sampled_from(["map", "map", *WITHIN]))
+        kind = draw(st.sampled_from(["map", "map", *NESTED_CHANGES]))
         return (*maps, ("delete", draw(_names(kind))))
-    return (*maps, (accessor, draw(_names(accessor))), draw(WITHIN[accessor]))
+    return (*maps, (accessor, draw(_names(accessor))), draw(NESTED_CHANGES[accessor]))
 
 
 def _names(accessor: str) -> st.SearchStrategy[str | bytes]:
@@ -105,10 +107,14 @@ def _names(accessor: str) -> st.SearchStrategy[str | bytes]:
 
 
 def show_map(mapping: ORMap) -> Any:
-    """What every accessor finds under every key, and that the plain value says the same."""
+    """Return what each accessor finds under each key, and assert that `value` agrees."""
     shown, expected = [], {}
     for key in mapping:
-        found = {name: view for name in means.ACCESSORS if (view := _opened(mapping, name, key))}
+        found = {
+            name: view
+            for name in reference_model.ACCESSORS
+            if (view := _opened(mapping, name, key))
+        }
         first, *_ = found.values()
         expected[key] = first[0].value
         shown.append((repr(key), {name: SHOWN[name](*view) for name, view in found.items()}))
@@ -119,7 +125,7 @@ def show_map(mapping: ORMap) -> Any:
 
 
 def _opened(mapping: ORMap, accessor: str, key: str | bytes) -> tuple[Any] | None:
-    """What is there, in a tuple because an empty map is false; None when it is of another type."""
+    """Return the view at `key` in a tuple, since an empty map is falsy, or None on a type clash."""
     try:
         return (getattr(mapping, accessor)(key),)
     except CrdtError:
@@ -127,7 +133,7 @@ def _opened(mapping: ORMap, accessor: str, key: str | bytes) -> tuple[Any] | Non
 
 
 def readable(value: Any) -> Any:
-    """A plain value in which 1, 1.0 and True differ, NaN equals itself and sets have an order."""
+    """Convert `value` so that 1, 1.0 and True differ, NaN equals itself, and sets are sorted."""
     if isinstance(value, dict):
         return [(key, readable(item)) for key, item in value.items()]
     return sorted(map(repr, value)) if isinstance(value, frozenset) else repr(value)
@@ -159,45 +165,51 @@ SHOWN: dict[str, Callable[[Any], Any]] = {
 
 @dataclass(frozen=True)
 class Subject:
-    """One line of the registry."""
+    """The registry entry of one CRDT type."""
 
     type: type[Replicated]
     changes: st.SearchStrategy[Change]
     sample: Change
-    """A change that changes an empty value."""
+    """A change that has an effect on an empty value."""
     shown: Callable[[Any], Any]
-    """What a reader sees, in a form in which 1, 1.0 and True differ and NaN equals itself."""
-    meaning: means.Meaning
+    """Returns what a reader sees, in a form in which 1, 1.0 and True differ and NaN equals
+    itself.
+    """
+    semantics: reference_model.Semantics
 
     def __repr__(self) -> str:
         return self.type.__name__
 
-    def reference(self) -> means.Reference:
-        """Nothing has happened yet."""
-        return means.Reference(self.meaning)
+    def reference(self) -> reference_model.Reference:
+        """Return an empty reference model."""
+        return reference_model.Reference(self.semantics)
 
     def new(self, replica: str) -> Any:
-        """An empty value whose clock stands still: equal time stamps are the rule."""
+        """Return an empty value with a frozen clock, so that timestamp ties are common."""
         return self.type(replica, clock=HybridClock(lambda: 1000))
 
 
 _nested = (("map", "a"), ("map", "a"), ("map", "a"), ("counter", "a"), ("increment",))
 
 SUBJECTS = [
-    Subject(GCounter, growing_changes, ("increment",), show_value, means.Counter()),
-    Subject(PNCounter, counter_changes, ("increment",), show_value, means.Counter()),
-    Subject(BoundedCounter, bounded_changes, ("increment",), show_bounded, means.Bounded()),
-    Subject(EWFlag, flag_changes, ("enable",), show_value, means.Flag()),
-    Subject(LWWRegister, ending_register_changes, ("set", 1), show_value, means.Register()),
-    Subject(MVRegister, register_changes, ("set", 1), show_value, means.MultiRegister()),
-    Subject(ORSet, set_changes, ("add", 1), show_set, means.Set()),
-    Subject(LWWMap, map_changes, ("put", "k", 1), show_value, means.LastMap()),
-    Subject(ORMap, nested_changes(), _nested, show_map, means.Nested()),
+    Subject(GCounter, growing_changes, ("increment",), show_value, reference_model.Counter()),
+    Subject(PNCounter, counter_changes, ("increment",), show_value, reference_model.Counter()),
+    Subject(
+        BoundedCounter, bounded_changes, ("increment",), show_bounded, reference_model.Bounded()
+    ),
+    Subject(EWFlag, flag_changes, ("enable",), show_value, reference_model.Flag()),
+    Subject(
+        LWWRegister, expiring_register_changes, ("set", 1), show_value, reference_model.Register()
+    ),
+    Subject(MVRegister, register_changes, ("set", 1), show_value, reference_model.MultiRegister()),
+    Subject(ORSet, set_changes, ("add", 1), show_set, reference_model.Set()),
+    Subject(LWWMap, map_changes, ("put", "k", 1), show_value, reference_model.LastWriterMap()),
+    Subject(ORMap, nested_changes(), _nested, show_map, reference_model.Nested()),
 ]
 
 
 def change(value: Any, what: Change) -> Delta | None:
-    """Make a change; None when it is refused: nothing there to delete, no rights, another type."""
+    """Apply a change, or return None on a missing key, missing rights or a type clash."""
     *path, (method, *arguments) = what if isinstance(what[0], tuple) else (what,)
     try:
         for accessor, name in path:
@@ -209,12 +221,12 @@ def change(value: Any, what: Change) -> Delta | None:
     return delta
 
 
-def still(now: int = 1000) -> HybridClock:
+def frozen_clock(now: int = 1000) -> HybridClock:
     return HybridClock(lambda: now)
 
 
 def agree(*values: Any) -> Any:
-    """Merge all with all; returns the one value that they then have."""
+    """Merge all pairs of `values`, assert that they converge, and return the common value."""
     for _ in range(2):
         for value in values:
             for other in values:

@@ -1,4 +1,4 @@
-"""Messages of stores with chosen leaves."""
+"""Builds store messages with chosen leaves."""
 
 from __future__ import annotations
 
@@ -6,19 +6,21 @@ from collections.abc import Mapping
 
 from coterie.crdt.codec import encode
 from coterie.crdt.context import CausalContext, Span
-from coterie.crdt.fragment import NO_MARK, Entry, Fragment, Mark
+from coterie.crdt.fragment import NO_KEY_CONTEXT, Entry, Fragment, Mark
 from coterie.crdt.store import Store
 from coterie.crdt.store_format import STORE
 
 
 def message(store: Store, keys: Mapping[bytes, tuple[Span, ...]]) -> bytes:
-    """What a store says of these keys, each as the whole effect of some of its events."""
+    """Encode the current state of `keys` in `store`, each covering the given dots."""
     return told(store.context, {key: store.leaf(key, spans) for key, spans in keys.items()})
 
 
 def told(known: CausalContext, leaves: Mapping[bytes, tuple[Entry, Mark]] | None = None) -> bytes:
-    """A message with this context and these leaves."""
+    """Encode a message with the context `known` and the given `leaves`."""
     leaves = leaves or {}
     entries = {key: entry for key, (entry, _) in leaves.items() if entry}
-    marks = {key: mark for key, (entry, mark) in leaves.items() if mark != NO_MARK or not entry}
+    marks = {
+        key: mark for key, (entry, mark) in leaves.items() if mark != NO_KEY_CONTEXT or not entry
+    }
     return encode(STORE, Fragment(entries, known, marks))

@@ -1,7 +1,7 @@
-"""Mutants: defects planted in the real code, each with the test that has to notice it.
+"""Mutation testing: defects planted in the real code, each with the test that must catch it.
 
-A suite that passes says little until it is known what it would not let pass. The tests named here
-run as they are, on their own examples; `make mutants` prints the table.
+A passing suite means little unless it is known to fail on broken code. The tests listed here run
+unmodified, with their own strategies. `make mutants` prints the table.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from tests.crdt import (
     test_expiry,
     test_flag,
     test_kernel,
+    test_key_index,
     test_lwwmap,
     test_ormap,
     test_orset,
@@ -35,37 +36,38 @@ from tests.crdt import (
     test_store,
     test_sync_model,
 )
-from tests.crdt import test_key_index as test_order
 
 SETTINGS = "_hypothesis_internal_use_settings"
-"""Where Hypothesis keeps the settings of a test; without it, what follows would just be slower."""
+"""The attribute in which Hypothesis stores a test's settings. If it moves, tests just run
+slower.
+"""
 
 
 @dataclass(frozen=True)
 class Mutant:
-    """One broken rule, and the check that it does not survive."""
+    """A planted defect and the test that must catch it."""
 
-    breaks: Callable[[pytest.MonkeyPatch], None]
+    plant: Callable[[pytest.MonkeyPatch], None]
     caught_by: Callable[..., None]
     arguments: tuple[Any, ...] = ()
-    """What the check is parametrised with."""
+    """The arguments for a parametrized test."""
 
     def __repr__(self) -> str:
-        return self.breaks.__name__
+        return self.plant.__name__
 
     @property
     def check(self) -> str:
-        """The name of the check."""
+        """The name of the test, with its arguments."""
         module = self.caught_by.__module__.rpartition(".")[2]
         arguments = "".join(f"[{argument!r:.20}]" for argument in self.arguments)
         return f"{module}.{self.caught_by.__name__}{arguments}"
 
     def is_caught(self) -> bool:
-        """Whether the check fails with the rule broken, as a test fails: not by a crash."""
+        """Return whether the test fails with the defect in place. A crash does not count."""
         with pytest.MonkeyPatch.context() as patch:
             if usual := getattr(self.caught_by, SETTINGS, None):
                 patch.setattr(self.caught_by, SETTINGS, _first_failure(usual))
-            self.breaks(patch)
+            self.plant(patch)
             try:
                 self.caught_by(*self.arguments)
             except (AssertionError, CrdtError, pytest.fail.Exception):
@@ -74,8 +76,9 @@ class Mutant:
 
 
 def _first_failure(usual: settings) -> settings:
-    """More examples, to the first that fails: the smallest one is not needed, and those of the test
-    alone may have too few.
+    """Return settings that try ten times as many examples and stop at the first failure.
+
+    The test's usual number of examples may be too low, and shrinking is not needed.
     """
     phases = [phase for phase in usual.phases if phase is not Phase.shrink]
     many = 10 * usual.max_examples
@@ -85,125 +88,123 @@ def _first_failure(usual: settings) -> settings:
 CONVERGES = test_sync_model.test_stores_converge_to_the_live_dots
 
 MUTANTS: list[Mutant] = [
-    # How replicas talk; the first three are the broken variants of the executable specification.
-    Mutant(kernel.advances_to_the_senders_context, CONVERGES),
-    Mutant(kernel.remembers_no_extra_context, CONVERGES),
-    Mutant(kernel.closes_events_apart_from_their_keys, CONVERGES),
-    Mutant(kernel.says_nothing_of_its_context, CONVERGES),
-    Mutant(kernel.forgets_extra_context_early, CONVERGES),
+    # Replication. The first three are the broken variants from the executable specification.
+    Mutant(kernel.adopts_sender_context, CONVERGES),
+    Mutant(kernel.discards_extra_context, CONVERGES),
+    Mutant(kernel.sends_dots_without_their_keys, CONVERGES),
+    Mutant(kernel.ignores_sender_context, CONVERGES),
+    Mutant(kernel.prunes_extra_context_early, CONVERGES),
     Mutant(
-        kernel.keeps_its_extra_context_to_itself,
-        test_sync_model.test_a_leaf_goes_on_with_what_is_known_ahead,
+        kernel.omits_extra_context_from_messages,
+        test_sync_model.test_relayed_leaf_includes_its_extra_context,
     ),
-    Mutant(kernel.takes_dots_it_saw_die, CONVERGES),
-    Mutant(kernel.removes_what_it_has_not_seen, CONVERGES),
-    Mutant(kernel.removes_without_an_event, CONVERGES),
+    Mutant(kernel.resurrects_removed_writes, CONVERGES),
+    Mutant(kernel.removes_unseen_writes, CONVERGES),
+    Mutant(kernel.removes_without_a_dot, CONVERGES),
     Mutant(
-        kernel.leaves_the_writes_of_a_leaf_open,
-        test_store.test_a_leaf_closes_every_write_that_lives_in_it,
+        kernel.omits_live_dots_from_context,
+        test_store.test_leaf_covers_the_dots_of_all_its_live_writes,
     ),
     Mutant(
-        kernel.saves_no_extra_context,
-        test_durability.test_what_a_leaf_knows_ahead_survives_a_crash,
+        kernel.omits_extra_context_from_records,
+        test_durability.test_extra_context_survives_a_crash,
     ),
-    Mutant(kernel.digests_only_what_lives, test_store.test_equal_digests_are_equal_states),
+    Mutant(
+        kernel.omits_context_from_digest, test_store.test_digests_are_equal_exactly_when_states_are
+    ),
     Mutant(
         kernel.sends_a_batch_in_parts,
-        test_batch.test_a_batch_comes_and_is_passed_on_in_one_message,
+        test_batch.test_batch_is_sent_and_forwarded_in_one_message,
     ),
     Mutant(
         kernel.passes_a_batch_on_in_parts,
-        test_batch.test_a_batch_comes_and_is_passed_on_in_one_message,
+        test_batch.test_batch_is_sent_and_forwarded_in_one_message,
     ),
-    Mutant(kernel.takes_parts_of_batches, test_batch.test_no_replica_ever_shows_a_part),
+    Mutant(kernel.accepts_partial_batches, test_batch.test_no_replica_exposes_a_partial_batch),
+    Mutant(kernel.forgets_a_key_when_it_undoes, test_batch.test_exception_rolls_back_batch),
     Mutant(
-        kernel.forgets_a_key_when_it_undoes, test_batch.test_after_an_error_nothing_has_happened
+        kernel.timestamps_batch_writes_individually,
+        test_batch.test_one_of_two_concurrent_batches_wins_all_keys,
     ),
+    # Contexts, joins and ordering.
     Mutant(
-        kernel.stamps_each_write_of_a_batch,
-        test_batch.test_of_two_batches_at_once_one_wins_everywhere,
+        kernel.treats_gaps_as_seen,
+        test_context.test_gaps_close_in_any_arrival_order,
     ),
-    # The context, the join, the order.
+    Mutant(kernel.aliases_context_copies, test_context.test_copy_is_independent),
+    Mutant(kernel.reuses_dots, test_kernel.test_deserialized_replica_continues_its_dot_counter),
     Mutant(
-        kernel.takes_gaps_for_seen,
-        test_context.test_gaps_close_in_whatever_order_events_come,
+        kernel.omits_context_from_deltas,
+        test_orset.test_remove_arriving_early_cancels_late_add,
     ),
-    Mutant(kernel.shares_its_copies, test_context.test_a_copy_goes_its_own_way),
+    Mutant(kernel.never_updates_key_index, test_key_index.test_index_matches_sorted_keys),
     Mutant(
-        kernel.gives_a_dot_twice, test_kernel.test_a_replica_that_is_read_again_goes_on_counting
-    ),
-    Mutant(
-        kernel.says_nothing_in_deltas_of_its_context,
-        test_orset.test_a_removal_that_overtakes_the_add_buries_it,
-    ),
-    Mutant(kernel.forgets_keys_that_were_written, test_order.test_it_shows_what_sorting_would_show),
-    Mutant(
-        kernel.encodes_in_the_order_of_events,
-        test_codec_writing.test_equal_states_have_equal_bytes_whoever_came_first,
+        kernel.encodes_in_arrival_order,
+        test_codec_writing.test_equal_states_encode_equally_regardless_of_merge_order,
     ),
     Mutant(
-        kernel.believes_in_writes_that_were_not_seen,
-        test_codec.test_each_part_is_validated,
-        (test_codec.with_part(3, new=[0, 1, 4]),),
+        kernel.accepts_writes_outside_context,
+        test_codec.test_invalid_field_is_rejected,
+        (test_codec.body_with(3, new=[0, 1, 4]),),
     ),
-    # What the types mean.
+    # Semantics of the types.
     Mutant(
         types.drops_the_losing_sibling,
-        test_kernel.test_a_delete_that_saw_one_of_two_concurrent_writes_leaves_the_other,
+        test_kernel.test_deleting_the_winner_reveals_the_concurrent_write,
     ),
     Mutant(
-        types.lets_arrival_decide_between_equal_stamps,
-        test_lwwmap.test_the_later_stamp_wins_and_then_the_greater_name,
-    ),
-    Mutant(types.deletes_without_a_trace, test_lwwmap.test_a_delete_is_a_write_like_any_other),
-    Mutant(
-        types.resets_without_a_baseline,
-        test_counter.test_a_reset_takes_what_it_saw_and_concurrent_changes_survive,
+        types.breaks_ties_by_arrival,
+        test_lwwmap.test_later_timestamp_wins_and_replica_name_breaks_ties,
     ),
     Mutant(
-        types.sums_concurrent_baselines,
-        test_counter.test_two_resets_at_once_subtract_nothing_twice,
+        types.deletes_without_a_tombstone, test_lwwmap.test_delete_competes_like_any_other_write
+    ),
+    Mutant(
+        types.resets_without_a_tombstone,
+        test_counter.test_reset_removes_observed_updates_and_keeps_concurrent_updates,
+    ),
+    Mutant(
+        types.sums_concurrent_resets,
+        test_counter.test_concurrent_resets_do_not_subtract_twice,
     ),
     Mutant(
         types.sums_concurrent_parts,
-        test_counter.test_a_reset_takes_what_it_saw_and_concurrent_changes_survive,
+        test_counter.test_reset_removes_observed_updates_and_keeps_concurrent_updates,
     ),
-    Mutant(types.lets_removals_win, test_orset.test_an_add_survives_a_concurrent_remove),
-    Mutant(types.lets_disabling_win, test_flag.test_enabling_survives_a_concurrent_disabling),
+    Mutant(types.lets_removals_win, test_orset.test_add_survives_concurrent_remove),
+    Mutant(types.lets_disabling_win, test_flag.test_enable_survives_concurrent_disable),
     Mutant(
         types.deletes_only_the_first_level,
-        test_ormap.test_a_delete_takes_what_it_has_seen_at_every_depth,
+        test_ormap.test_delete_removes_observed_data_at_every_depth,
         ("register",),
     ),
+    Mutant(types.spends_without_rights, test_bounded.test_partitioned_replicas_cannot_oversell),
+    Mutant(types.keeps_transferred_rights, test_bounded.test_transfer_moves_rights),
     Mutant(
-        types.spends_without_rights, test_bounded.test_a_partition_cannot_sell_more_than_there_is
-    ),
-    Mutant(types.hands_on_and_keeps, test_bounded.test_rights_are_handed_on),
-    Mutant(
-        types.shows_one_of_the_concurrent_values,
+        types.hides_concurrent_values,
         test_registers.test_concurrent_values_are_kept_until_the_next_write,
     ),
     Mutant(
-        types.follows_any_clock,
-        test_clock.test_others_move_the_clock_within_the_drift_allowed,
+        types.ignores_drift_limit,
+        test_clock.test_received_timestamps_advance_clock_within_drift_limit,
     ),
     Mutant(
-        types.stamps_with_the_wall_clock, test_clock.test_a_write_is_later_than_what_it_replaces
+        types.ignores_replaced_timestamp, test_clock.test_tick_is_later_than_the_replaced_timestamp
     ),
-    # Writes that end.
+    # Expiry.
     Mutant(
-        types.shows_what_has_ended,
-        test_expiry.test_an_element_and_the_value_of_a_register_end_likewise,
-        (test_expiry.Time(),),
-    ),
-    Mutant(
-        types.drops_what_others_may_lack,
-        test_expiry.test_a_member_whose_clock_is_ahead_passes_on_what_has_ended_there,
-        (test_expiry.Time(),),
+        types.shows_expired_writes,
+        test_expiry.test_set_elements_and_register_values_expire,
+        (test_expiry.FakeTime(),),
     ),
     Mutant(
-        types.compares_what_ends,
-        test_expiry.test_hashes_count_only_what_lasts_so_that_clocks_make_no_difference,
-        (test_expiry.Time(),),
+        types.drops_expired_writes_early,
+        test_expiry.test_member_with_fast_clock_forwards_locally_expired_writes,
+        (test_expiry.FakeTime(),),
+    ),
+    Mutant(
+        types.hashes_expiring_writes,
+        test_expiry.test_digest_excludes_expiring_writes,
+        (test_expiry.FakeTime(),),
     ),
 ]

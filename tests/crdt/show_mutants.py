@@ -1,16 +1,16 @@
-"""Every mutant with the check that catches it; `make mutants`. Ends with 1 when one survives."""
+"""Prints each mutant and its catching test (`make mutants`). Exits with 1 if any survives."""
 
 from __future__ import annotations
 
 import sys
 from time import perf_counter
 
-import tests.crdt.conftest  # noqa: F401  # the same examples as in the suite
+import tests.crdt.conftest  # noqa: F401  # Use the same examples as the test suite.
 from tests.crdt.mutants import MUTANTS
 
 
 def main() -> int:
-    """Print the table as it comes."""
+    """Run the mutants, printing each row as soon as it is known."""
     width = max(len(repr(mutant)) for mutant in MUTANTS)
     print(f"{'mutant':{width}}  seconds  caught by")
     survivors = 0
@@ -18,7 +18,7 @@ def main() -> int:
         started = perf_counter()
         caught = mutant.is_caught()
         survivors += not caught
-        check = mutant.check if caught else f"NOTHING: it survives {mutant.check}"
+        check = mutant.check if caught else f"NOT CAUGHT by {mutant.check}"
         print(f"{mutant!r:{width}}  {perf_counter() - started:7.2f}  {check}", flush=True)
     print(f"{len(MUTANTS)} mutants, {survivors} survive")
     return 1 if survivors else 0

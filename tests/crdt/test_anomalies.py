@@ -1,7 +1,8 @@
-"""Anomalies known from other libraries, each as a short scenario.
+"""Short regression scenarios for anomalies known from other CRDT libraries.
 
-The random tests (`test_replicated.py`, `test_state_machine.py`) would find most of these in time;
-here they have names. Those of bounds, clocks and growth are in `test_limits.py`.
+The randomized tests in `test_replicated.py` and `test_state_machine.py` would eventually find most
+of these, but here each has a name. Anomalies of size limits, clocks and growth are in
+`test_write_limits.py`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from coterie.crdt import (
     ORSet,
     PNCounter,
 )
-from tests.crdt.laws import SUBJECTS, Subject, agree, change, still
+from tests.crdt.laws import SUBJECTS, Subject, agree, change, frozen_clock
 
 every_type = pytest.mark.parametrize("subject", SUBJECTS, ids=repr)
 every_order = pytest.mark.parametrize("order", list(permutations(range(3))))
@@ -30,7 +31,7 @@ every_order = pytest.mark.parametrize("order", list(permutations(range(3))))
 # Counters.
 
 
-def test_a_reset_does_not_take_the_increment_that_it_has_not_seen() -> None:
+def test_reset_keeps_concurrent_increments() -> None:
     a = PNCounter("a")
     a.increment(5)
     b = a.fork("b")
@@ -40,7 +41,7 @@ def test_a_reset_does_not_take_the_increment_that_it_has_not_seen() -> None:
     assert agree(a, b) == 1
 
 
-def test_two_resets_at_once_subtract_nothing_twice() -> None:
+def test_concurrent_resets_do_not_subtract_twice() -> None:
     a = PNCounter("a")
     a.increment(5)
     b, c = a.fork("b"), a.fork("c")
@@ -54,7 +55,7 @@ def test_two_resets_at_once_subtract_nothing_twice() -> None:
 
 
 @every_order
-def test_what_was_reset_does_not_come_back(order: tuple[int, ...]) -> None:
+def test_reset_amounts_are_not_resurrected(order: tuple[int, ...]) -> None:
     a, b = PNCounter("a"), PNCounter("b")
     deltas = [a.increment(5), a.increment(6), a.reset()]
     for at in order:
@@ -67,7 +68,7 @@ def test_what_was_reset_does_not_come_back(order: tuple[int, ...]) -> None:
 
 
 @every_order
-def test_a_counter_that_was_deleted_begins_anew(order: tuple[int, ...]) -> None:
+def test_deleted_counter_restarts_from_zero(order: tuple[int, ...]) -> None:
     a, b = ORMap("a"), ORMap("b")
     deltas = [a.counter("k").increment(5), a.delete("k"), a.counter("k").increment(2)]
     for at in order:
@@ -81,7 +82,7 @@ def test_a_counter_that_was_deleted_begins_anew(order: tuple[int, ...]) -> None:
 # Sets.
 
 
-def test_an_add_survives_a_remove_that_has_not_seen_it() -> None:
+def test_add_survives_concurrent_remove() -> None:
     a = ORSet("a")
     a.add("x")
     b = a.fork("b")
@@ -90,7 +91,7 @@ def test_an_add_survives_a_remove_that_has_not_seen_it() -> None:
     assert agree(a, b) == {"x"}
 
 
-def test_an_element_can_be_added_again_after_it_was_removed() -> None:
+def test_removed_element_can_be_added_again() -> None:
     a, b = ORSet("a"), ORSet("b")
     for _ in range(3):
         a.add("x")
@@ -100,7 +101,7 @@ def test_an_element_can_be_added_again_after_it_was_removed() -> None:
 
 
 @every_order
-def test_a_remove_buries_the_add_before_the_lost_one(order: tuple[int, ...]) -> None:
+def test_remove_cancels_earlier_add_when_a_delta_is_lost(order: tuple[int, ...]) -> None:
     a, b = ORSet("a"), ORSet("b")
     deltas = [a.add("x"), a.add("x"), a.remove("x")]
     lost = order[0]
@@ -112,15 +113,15 @@ def test_a_remove_buries_the_add_before_the_lost_one(order: tuple[int, ...]) -> 
     assert b == a
 
 
-def test_a_remove_of_one_does_not_take_the_other_add_of_one_update() -> None:
-    a = LWWMap("a", clock=still())
+def test_deleting_one_key_of_a_bulk_update_keeps_the_other_key() -> None:
+    a = LWWMap("a", clock=frozen_clock())
     b = a.fork("b")
     b.merge(a.update({"x": 1, "y": 2}))
     b.delete("x")
     assert agree(a, b) == {"y": 2}
 
 
-def test_a_peer_that_was_away_does_not_bring_removed_elements_back() -> None:
+def test_returning_replica_does_not_resurrect_removed_elements() -> None:
     a = ORSet("a")
     for element in range(10):
         a.add(element)
@@ -131,7 +132,7 @@ def test_a_peer_that_was_away_does_not_bring_removed_elements_back() -> None:
     assert agree(a, away) == {9, "mine"}
 
 
-def test_one_and_true_are_not_one() -> None:
+def test_equal_values_of_different_types_stay_distinct() -> None:
     a, b, c = ORSet("a"), ORSet("b"), ORSet("c")
     a.add(1)
     b.add(1.0)
@@ -159,9 +160,9 @@ LEAVES: dict[str, tuple[tuple[str, Any], tuple[str, Any], Any]] = {
 
 @pytest.mark.parametrize("accessor", LEAVES)
 @pytest.mark.parametrize("depth", [0, 1, 3])
-@pytest.mark.parametrize("by_its_maker", [True, False])
-def test_a_delete_leaves_just_the_concurrent_part(
-    accessor: str, depth: int, by_its_maker: bool
+@pytest.mark.parametrize("creator_deletes", [True, False])
+def test_delete_leaves_only_the_concurrent_update(
+    accessor: str, depth: int, creator_deletes: bool
 ) -> None:
     old, new, kept = LEAVES[accessor]
 
@@ -170,10 +171,10 @@ def test_a_delete_leaves_just_the_concurrent_part(
             mapping = mapping.map("m")
         return getattr(mapping, accessor)("k")
 
-    a = ORMap("a", clock=still())
+    a = ORMap("a", clock=frozen_clock())
     getattr(leaf(a), old[0])(old[1])
-    b = a.fork("b", clock=still())
-    one, other = (a, b) if by_its_maker else (b, a)
+    b = a.fork("b", clock=frozen_clock())
+    one, other = (a, b) if creator_deletes else (b, a)
     (top,) = a
     one.delete(top)
     getattr(leaf(other), new[0])(new[1])
@@ -181,7 +182,7 @@ def test_a_delete_leaves_just_the_concurrent_part(
     assert leaf(a).value == kept
 
 
-def test_a_map_made_anew_after_its_delete_is_empty() -> None:
+def test_recreated_map_starts_empty() -> None:
     a, b = ORMap("a"), ORMap("b")
     a.map("m").counter("n").increment(7)
     a.map("m").set("s").add("old")
@@ -191,7 +192,7 @@ def test_a_map_made_anew_after_its_delete_is_empty() -> None:
     assert agree(a, b) == {"m": {"s": {"new"}}}
 
 
-def test_two_deletes_at_once_and_an_update_of_a_third() -> None:
+def test_update_survives_two_concurrent_deletes() -> None:
     a, b, c = ORMap("a"), ORMap("b"), ORMap("c")
     a.map("m").counter("n").increment(7)
     agree(a, b, c)
@@ -202,7 +203,7 @@ def test_two_deletes_at_once_and_an_update_of_a_third() -> None:
 
 
 @every_order
-def test_a_key_with_two_types_is_the_same_for_all(order: tuple[int, ...]) -> None:
+def test_key_with_conflicting_types_converges(order: tuple[int, ...]) -> None:
     a, b, c = ORMap("a"), ORMap("b"), ORMap("c")
     deltas = [a.counter("k").increment(), b.set("k").add(1), c.map("k").flag("f").enable()]
     late = ORMap("late")
@@ -215,20 +216,20 @@ def test_a_key_with_two_types_is_the_same_for_all(order: tuple[int, ...]) -> Non
     assert late.map("k").value == {"f": True}
 
 
-def test_equal_time_stamps_have_the_same_winner_everywhere() -> None:
-    maps = [LWWMap(name, clock=still()) for name in "abc"]
+def test_timestamp_ties_have_the_same_winner_everywhere() -> None:
+    maps = [LWWMap(name, clock=frozen_clock()) for name in "abc"]
     for mapping in maps:
         mapping["k"] = mapping.replica
     assert agree(*maps) == {"k": "c"}
-    registers = [LWWRegister(name, clock=still()) for name in "cab"]
+    registers = [LWWRegister(name, clock=frozen_clock()) for name in "cab"]
     for register in registers:
         register.set(register.replica)
     assert agree(*registers) == "c"
 
 
-def test_the_winner_does_not_depend_on_the_order_of_merges() -> None:
-    """Dropping the loser at the merge would: a delete of the winner has to show the other."""
-    a, b = ORMap("a", clock=still()), ORMap("b", clock=still())
+def test_winner_does_not_depend_on_merge_order() -> None:
+    """Deleting the winner must reveal the loser, so a merge must not discard the loser."""
+    a, b = ORMap("a", clock=frozen_clock()), ORMap("b", clock=frozen_clock())
     low, high = a.register("k").set("low"), b.register("k").set("high")
     gone = b.delete("k")
     for order in permutations([low, high, gone]):
@@ -242,7 +243,7 @@ def test_the_winner_does_not_depend_on_the_order_of_merges() -> None:
 
 
 @every_type
-def test_deltas_that_come_backwards_with_gaps_and_twice(subject: Subject) -> None:
+def test_reversed_and_duplicated_deltas_converge(subject: Subject) -> None:
     x = subject.new("x")
     deltas = [change(x, subject.sample) for _ in range(6)]
     late = subject.new("late")
@@ -255,45 +256,46 @@ def test_deltas_that_come_backwards_with_gaps_and_twice(subject: Subject) -> Non
 
 
 @every_type
-def test_a_fork_goes_on_beside_its_original(subject: Subject) -> None:
+def test_fork_and_original_update_independently(subject: Subject) -> None:
     x = subject.new("x")
     change(x, subject.sample)
     fork = x.fork("fork")
     for value in (x, fork, x, fork):
         delta = change(value, subject.sample)
         assert delta is not None
-    heard = x.fork("heard")
-    assert heard.merge(fork)
+    observer = x.fork("heard")
+    assert observer.merge(fork)
     assert fork.merge(x)
-    assert heard == fork
+    assert observer == fork
     assert not x.context.covers(fork.context)
 
 
 @every_type
-def test_a_copy_from_bytes_never_gives_a_dot_again(subject: Subject) -> None:
+def test_deserialized_replica_does_not_reuse_dots(subject: Subject) -> None:
     x = subject.new("x")
     change(x, subject.sample)
-    again = subject.type.from_bytes(x.to_bytes(), "x", clock=still())  # the same replica, restarted
-    delta = change(again, subject.sample)
+    # This simulates a restart of the same replica.
+    restarted = subject.type.from_bytes(x.to_bytes(), "x", clock=frozen_clock())
+    delta = change(restarted, subject.sample)
     assert delta is not None
-    assert again.context.last("x") == x.context.last("x") + 1
+    assert restarted.context.last("x") == x.context.last("x") + 1
     assert x.merge(delta)
-    assert x == again
+    assert x == restarted
 
 
 # Rights.
 
 
 @every_order
-def test_rights_that_are_heard_of_out_of_order_never_show_a_negative_value(
+def test_reordered_transfers_never_yield_a_negative_value(
     order: tuple[int, ...],
 ) -> None:
     a = BoundedCounter("a")
     made = a.increment(5)
     b = a.fork("b")
-    handed = a.transfer(5, "b")
-    b.merge(handed)
-    deltas = [made, handed, b.decrement(5)]
+    transferred = a.transfer(5, "b")
+    b.merge(transferred)
+    deltas = [made, transferred, b.decrement(5)]
     late = BoundedCounter("late")
     for at in order:
         late.merge(deltas[at])

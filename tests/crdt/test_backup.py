@@ -1,4 +1,4 @@
-"""Backups: the state of one moment, and joined like that of another replica."""
+"""Tests for backups, which are consistent snapshots and merge like the state of a replica."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from coterie.crdt.backup import Backup, Undelete, ranges, without
 from coterie.crdt.context import CausalContext
 from tests.crdt.cluster import (
     Cluster,
-    chances,
-    compare,
-    cuts,
-    held,
     leaf_key,
+    live_dots,
     make,
     pull,
+    range_sync,
     replicas,
+    seeds,
+    steps_with_truncation,
 )
 from tests.crdt.corruption import mutated
 from tests.crdt.examples import at_least
 from tests.crdt.test_counter_parts import TAKEN_OVER, write_parts
 
 
-def taken(store):
-    """A backup of a store to which nothing happens meanwhile."""
+def take_backup(store):
+    """Return the chunks of a backup of an idle store."""
     backup = Backup(store)
     while backup.advance():
         pass
@@ -45,7 +45,7 @@ def restore(pieces, store):
 
 
 class WithBackups(Cluster):
-    """Stores that are saved, and restored range by range, while all else goes on."""
+    """A cluster whose stores are backed up and restored incrementally, between other steps."""
 
     def __init__(self):
         super().__init__()
@@ -54,7 +54,7 @@ class WithBackups(Cluster):
         self.restoring = {}
 
     def back_up(self, i):
-        """The next step of a backup. A new store then gets what this one has."""
+        """Advance a backup. When it completes, check that it restores the store's state."""
         store = self.stores[i]
         if i not in self.running:
             self.running[i] = Backup(store)
@@ -63,18 +63,19 @@ class WithBackups(Cluster):
             pieces = list(self.running.pop(i).pieces())
             fresh = make("fresh")
             restore(pieces, fresh)
-            assert held(fresh) == held(store)
-            if store.comparer.progress is None:  # else it has not seen all that it has
+            assert live_dots(fresh) == live_dots(store)
+            # During a range sync, the store has writes that its context does not cover yet.
+            if store.comparer.progress is None:
                 assert fresh.digest() == store.digest()
             self.saved.append(pieces)
 
-    def restore(self, j, chance):
-        """The next range."""
+    def restore(self, j, seed):
+        """Restore the next key range of a saved backup into store `j`."""
         if j not in self.restoring:
             if not self.saved:
                 return
             self.stores[j].comparer.begin()
-            pieces = self.saved[chance % len(self.saved)]
+            pieces = self.saved[seed % len(self.saved)]
             self.restoring[j] = self.parts(pieces, self.stores[j])
         for span, fragment in self.restoring[j]:
             self.stores[j].comparer.join_range(span, fragment)
@@ -85,9 +86,9 @@ class WithBackups(Cluster):
     def parts(self, pieces, _):
         return ranges(pieces)
 
-    def compare(self, i, j, chance):
+    def range_sync(self, i, j, seed):
         if j not in self.restoring:
-            super().compare(i, j, chance)
+            super().range_sync(i, j, seed)
 
     def settle(self, first=0):
         while self.restoring:
@@ -96,11 +97,11 @@ class WithBackups(Cluster):
 
 
 STEPS = st.one_of(
-    cuts,
+    steps_with_truncation,
     st.tuples(st.just("back_up"), replicas),
     st.tuples(st.just("back_up"), replicas),
-    st.tuples(st.just("restore"), replicas, chances),
-    st.tuples(st.just("restore"), replicas, chances),
+    st.tuples(st.just("restore"), replicas, seeds),
+    st.tuples(st.just("restore"), replicas, seeds),
 )
 
 
@@ -108,26 +109,26 @@ STEPS = st.one_of(
 @patch("coterie.crdt.backup.PIECE_KEYS", 1)
 @at_least(48)
 @given(st.lists(STEPS, min_size=30, max_size=120))
-def test_a_restored_backup_changes_nothing_that_is_known(history):
-    cluster = WithBackups().play(history)
+def test_restoring_a_backup_preserves_convergence(history):
+    cluster = WithBackups().run(history)
     cluster.settle()
     cluster.verify()
 
 
-class WithoutSome(WithBackups):
-    """The same, but two keys of each backup are left out."""
+class WithExcludedKeys(WithBackups):
+    """A cluster that excludes two keys from every backup it restores."""
 
     def parts(self, pieces, store):
-        return without(ranges(pieces), is_left_out, left_out(pieces), store)
+        return without(ranges(pieces), is_excluded, excluded_dots(pieces), store)
 
 
-def is_left_out(key, _):
+def is_excluded(key, _):
     return key in (leaf_key("k1"), leaf_key("k2"))
 
 
-def left_out(pieces):
+def excluded_dots(pieces):
     entries = [leaf for _, part in ranges(pieces) for leaf in part.entries.items()]
-    writes = [write for leaf in entries if is_left_out(*leaf) for write in leaf[1]]
+    writes = [write for leaf in entries if is_excluded(*leaf) for write in leaf[1]]
     return CausalContext((replica, at, at) for _, replica, at, _ in writes)
 
 
@@ -135,13 +136,13 @@ def left_out(pieces):
 @patch("coterie.crdt.backup.PIECE_KEYS", 1)
 @at_least(96)
 @given(st.lists(STEPS, min_size=30, max_size=120))
-def test_what_is_left_out_of_a_backup_lives_on_where_it_is(history):
-    cluster = WithoutSome().play(history)
+def test_keys_excluded_from_a_restore_survive_on_other_replicas(history):
+    cluster = WithExcludedKeys().run(history)
     cluster.settle()
     cluster.verify()
 
 
-def filled(name="old"):
+def populated_store(name="old"):
     store = make(name)
     store.open("cart", ORMap).map("ann").counter("milk").increment(2)
     store.open("cart", ORMap).map("ann").register("note").set("ripe")
@@ -155,9 +156,9 @@ def values(store):
     return {name: store.open(name, kind).value for name, kind in store.types()}
 
 
-def test_in_a_new_cluster_everything_is_back():
-    old = filled()
-    pieces = taken(old)
+def test_restore_into_new_cluster_recovers_everything():
+    old = populated_store()
+    pieces = take_backup(old)
     one, two = make("one"), make("two")
     for _ in range(2):
         restore(pieces, one)
@@ -169,9 +170,9 @@ def test_in_a_new_cluster_everything_is_back():
     assert two.open("visits", PNCounter).value == 6
 
 
-def test_what_was_changed_or_deleted_since_stays_so_also_when_the_log_is_cut():
-    store = filled()
-    pieces = taken(store)
+def test_restore_keeps_later_updates_and_deletes_after_log_truncation():
+    store = populated_store()
+    pieces = take_backup(store)
     store.open("m", LWWMap)["1"] = "new"
     del store.open("m", LWWMap)["2"]
     store.open("s", ORSet).clear()
@@ -186,17 +187,17 @@ def test_what_was_changed_or_deleted_since_stays_so_also_when_the_log_is_cut():
 
 def undelete(pieces, store):
     restore(pieces, store)
-    again = Undelete(store)
+    recovery = Undelete(store)
     for _, fragment in ranges(pieces):
-        again.take(fragment)
-    while again.finish():
+        recovery.take(fragment)
+    while recovery.finish():
         pass
-    return again.written
+    return recovery.written
 
 
-def test_what_was_deleted_is_written_again_and_reaches_all():
-    store, other = filled(), make("other")
-    pieces, before = taken(store), values(store)
+def test_undelete_rewrites_deleted_data_and_replicates_it():
+    store, other = populated_store(), make("other")
+    pieces, before = take_backup(store), values(store)
     pull(store, other)
     entries = other.open("m", LWWMap)
     entries["1"] = "new"
@@ -213,9 +214,9 @@ def test_what_was_deleted_is_written_again_and_reaches_all():
     assert values(other) == before
 
 
-def test_a_counter_that_goes_on_is_not_counted_again():
-    store = filled()
-    pieces = taken(store)
+def test_undelete_skips_counter_that_is_in_use_again():
+    store = populated_store()
+    pieces = take_backup(store)
     visits = store.open("visits", PNCounter)
     visits.reset()
     visits.decrement(3)
@@ -223,19 +224,19 @@ def test_a_counter_that_goes_on_is_not_counted_again():
     assert visits.value == -3
 
 
-def test_a_counter_comes_back_whose_parts_were_taken_over():
-    store = filled()
+def test_undelete_restores_counter_with_takeover_marks():
+    store = populated_store()
     visits = store.open("marked", PNCounter)
     write_parts(visits, TAKEN_OVER)
-    pieces = taken(store)
+    pieces = take_backup(store)
     visits.reset()
     assert undelete(pieces, store) == 1
     assert visits.value == 12
 
 
-def test_a_name_that_has_another_type_now_keeps_it():
-    store = filled()
-    pieces = taken(store)
+def test_undelete_skips_name_reused_with_another_type():
+    store = populated_store()
+    pieces = take_backup(store)
     store.open("s", ORSet).clear()
     store.open("visits", PNCounter).reset()
     store.open("s", PNCounter).increment()
@@ -245,13 +246,13 @@ def test_a_name_that_has_another_type_now_keeps_it():
     assert values(store)["visits"] == {"x"}
 
 
-PIECES = taken(filled())
+CHUNKS = take_backup(populated_store())
 
 
 @at_least(48)
-@given(st.integers(0, len(PIECES) - 1), st.data())
-def test_damaged_pieces_are_refused_or_are_a_state(number, data):
-    pieces = [*PIECES]
+@given(st.integers(0, len(CHUNKS) - 1), st.data())
+def test_corrupt_chunks_are_rejected_or_merge_cleanly(number, data):
+    pieces = [*CHUNKS]
     pieces[number] = data.draw(mutated(pieces[number]))
     try:
         found = list(ranges(pieces))
@@ -263,18 +264,18 @@ def test_damaged_pieces_are_refused_or_are_a_state(number, data):
         store.comparer.join_range(span, fragment)
 
 
-def test_pieces_in_another_order_or_without_a_context_are_refused():
-    head, first, second, *_ = PIECES
+def test_reordered_chunks_or_missing_context_are_rejected():
+    head, first, second, *_ = CHUNKS
     for wrong in ([head, second, first], [first, second], []):
         with pytest.raises(CrdtError):
             list(ranges(wrong))
 
 
-def test_a_comparison_that_a_backup_replaces_is_complete():
-    store, other = make("store"), filled("other")
-    compare(other, store, 0)
+def test_stores_converge_after_restore_interrupts_range_sync():
+    store, other = make("store"), populated_store("other")
+    range_sync(other, store, 0)
     assert store.comparer.progress is not None
-    restore(PIECES, store)
+    restore(CHUNKS, store)
     pull(other, store)
     pull(store, other)
     assert store.digest() == other.digest()

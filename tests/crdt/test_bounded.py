@@ -1,4 +1,4 @@
-"""A bounded counter is never below zero, on any replica, under any partition, and loses nothing."""
+"""Tests for `BoundedCounter`, which never drops below zero, even during a partition."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from hypothesis import strategies as st
 
 from coterie.crdt import BoundedCounter, CrdtError, Delta, InsufficientRights, OutOfRange
 from coterie.crdt.counter import LIMIT
-from tests.crdt.histories import World, histories
+from tests.crdt.histories import ReplicaGroup, histories
 from tests.crdt.laws import SUBJECTS
 
 (SUBJECT,) = (subject for subject in SUBJECTS if subject.type is BoundedCounter)
 
 
-def holding(n: int, name: str = "a") -> BoundedCounter:
+def counter_with_rights(n: int, name: str = "a") -> BoundedCounter:
     counter = BoundedCounter(name)
     counter.increment(n)
     return counter
 
 
-def test_who_adds_has_the_rights_to_it() -> None:
+def test_increment_gives_rights_to_the_incrementing_replica() -> None:
     a = BoundedCounter("a")
     assert (a.value, a.rights) == (0, 0)
     a.increment()
@@ -35,12 +35,12 @@ def test_who_adds_has_the_rights_to_it() -> None:
     assert repr(a) == "BoundedCounter(2)"
 
 
-def test_rights_are_handed_on() -> None:
-    a = holding(5)
+def test_transfer_moves_rights() -> None:
+    a = counter_with_rights(5)
     b, c = a.fork("b"), a.fork("c")
-    handed = a.transfer(3, "b")
+    transferred = a.transfer(3, "b")
     assert (a.value, a.rights) == (5, 2)
-    assert b.merge(Delta.from_bytes(handed.to_bytes()))
+    assert b.merge(Delta.from_bytes(transferred.to_bytes()))
     assert (b.value, b.rights) == (5, 3)
     c.merge(b.transfer(2, "c"))
     b.decrement(1)
@@ -52,8 +52,8 @@ def test_rights_are_handed_on() -> None:
     assert a == b == c
 
 
-def test_of_several_that_inherit_at_once_one_has_the_rights() -> None:
-    a = holding(10)
+def test_only_one_concurrent_heir_keeps_the_rights() -> None:
+    a = counter_with_rights(10)
     a.transfer(4, "b")
     heirs = [a.fork(name) for name in "bcd"]
     for heir in heirs:
@@ -66,17 +66,18 @@ def test_of_several_that_inherit_at_once_one_has_the_rights() -> None:
     }
 
 
-def test_rights_may_go_to_whoever_is_not_there_yet() -> None:
-    a = holding(5)
+def test_rights_can_be_transferred_to_a_future_replica() -> None:
+    a = counter_with_rights(5)
     a.transfer(2, "late")
     late = BoundedCounter.from_bytes(a.to_bytes(), "late")
     assert (late.value, late.rights) == (5, 2)
 
 
 @pytest.mark.parametrize("n", [3, 2**62, LIMIT])
-def test_without_rights_nothing_happens(n: int) -> None:
-    a = holding(2)
-    a.merge(holding(100, "b"))  # there is enough, but it is not a's
+def test_insufficient_rights_raise_and_change_nothing(n: int) -> None:
+    a = counter_with_rights(2)
+    # The value is high enough, but the rights belong to "b".
+    a.merge(counter_with_rights(100, "b"))
     before = a.to_bytes()
     with pytest.raises(InsufficientRights, match="rights to 2"):
         a.decrement(n)
@@ -86,8 +87,8 @@ def test_without_rights_nothing_happens(n: int) -> None:
     assert (a.value, a.rights) == (102, 2)
 
 
-def test_all_the_rights_and_no_more() -> None:
-    a = holding(2)
+def test_replica_can_spend_exactly_its_rights() -> None:
+    a = counter_with_rights(2)
     a.decrement(2)
     with pytest.raises(InsufficientRights):
         a.decrement()
@@ -96,15 +97,15 @@ def test_all_the_rights_and_no_more() -> None:
     assert (a.value, a.rights) == (0, 0)
 
 
-def test_a_transfer_to_oneself_is_no_change() -> None:
-    a = holding(2)
+def test_transfer_to_self_is_a_no_op() -> None:
+    a = counter_with_rights(2)
     before = a.to_bytes()
     for n in (0, 2, 3):
         assert not a.fork("b").merge(a.transfer(n, "a"))
     assert a.to_bytes() == before
 
 
-def test_nothing_may_be_added_taken_and_handed_on() -> None:
+def test_zero_amounts_are_allowed() -> None:
     a = BoundedCounter("a")
     for delta in (a.increment(0), a.decrement(0), a.transfer(0, "b")):
         assert isinstance(delta, Delta)
@@ -122,10 +123,10 @@ def test_nothing_may_be_added_taken_and_handed_on() -> None:
         ("1", TypeError),
     ],
 )
-def test_an_amount_is_an_int_and_not_negative(
+def test_amount_must_be_a_non_negative_int(
     change: tuple[str, ...], n: Any, error: type[Exception]
 ) -> None:
-    a = holding(2)
+    a = counter_with_rights(2)
     before = a.to_bytes()
     method, *to = change
     with pytest.raises(error, match=r"the amount"):
@@ -134,16 +135,16 @@ def test_an_amount_is_an_int_and_not_negative(
 
 
 @pytest.mark.parametrize("to", ["", None, 1, b"b", "\ud800"])
-def test_rights_go_to_a_replica(to: Any) -> None:
-    a = holding(2)
+def test_transfer_requires_a_valid_replica_name(to: Any) -> None:
+    a = counter_with_rights(2)
     before = a.to_bytes()
     with pytest.raises(ValueError, match=r"name|surrogates"):
         a.transfer(1, to)
     assert a.to_bytes() == before
 
 
-def test_sixty_three_bits_and_no_more() -> None:
-    a = holding(LIMIT)
+def test_totals_are_limited_to_63_bits() -> None:
+    a = counter_with_rights(LIMIT)
     assert BoundedCounter.from_bytes(a.to_bytes(), "b").value == LIMIT
     with pytest.raises(OutOfRange):
         a.increment()
@@ -153,8 +154,8 @@ def test_sixty_three_bits_and_no_more() -> None:
     assert (a.value, a.rights) == (0, 0)
 
 
-def test_what_passes_to_and_fro_is_refused_before_its_total_overflows() -> None:
-    a = holding(LIMIT)
+def test_transfer_is_rejected_before_its_total_overflows() -> None:
+    a = counter_with_rights(LIMIT)
     b = a.fork("b")
     b.merge(a.transfer(LIMIT, "b"))
     a.merge(b.transfer(LIMIT, "a"))
@@ -165,65 +166,65 @@ def test_what_passes_to_and_fro_is_refused_before_its_total_overflows() -> None:
     assert (a.value, a.rights) == (LIMIT, LIMIT)
 
 
-def test_a_merge_beyond_sixty_three_bits_does_not_wrap() -> None:
-    a = holding(LIMIT)
-    a.merge(holding(LIMIT, "b"))
+def test_merge_beyond_63_bits_does_not_wrap() -> None:
+    a = counter_with_rights(LIMIT)
+    a.merge(counter_with_rights(LIMIT, "b"))
     assert (a.value, a.rights) == (2 * LIMIT, LIMIT)
     a.decrement(LIMIT)
     assert a.value == LIMIT
 
 
-def test_rights_used_before_they_were_heard_of_never_show_a_negative_value() -> None:
-    a = holding(5)
+def test_decrement_arriving_before_transfer_never_yields_a_negative_value() -> None:
+    a = counter_with_rights(5)
     b = a.fork("b")
-    handed = a.transfer(5, "b")
-    b.merge(handed)
+    transferred = a.transfer(5, "b")
+    b.merge(transferred)
     used = b.decrement(5)
-    far = BoundedCounter("far")
+    observer = BoundedCounter("far")
     seen = []
-    for delta in (used, handed):
-        far.merge(delta)
-        seen.append((far.value, far.rights))
+    for delta in (used, transferred):
+        observer.merge(delta)
+        seen.append((observer.value, observer.rights))
     assert seen == [(0, 0), (0, 0)]
     other = BoundedCounter("other")
-    other.merge(handed)
+    other.merge(transferred)
     other.merge(used)
-    assert (other.value, other) == (0, far)
+    assert (other.value, other) == (0, observer)
 
 
-def test_a_chain_of_transfers_in_any_order() -> None:
-    a = holding(3)
+def test_chain_of_transfers_converges_in_reverse_order() -> None:
+    a = counter_with_rights(3)
     b, c = BoundedCounter("b"), BoundedCounter("c")
     deltas = [a.increment(1), first := a.transfer(4, "b")]
     b.merge(first)
     deltas += [second := b.transfer(3, "c"), b.decrement()]
     c.merge(second)
     deltas += [c.decrement(2)]
-    far = BoundedCounter("far")
+    observer = BoundedCounter("far")
     for delta in reversed(deltas):
-        far.merge(delta)
-        assert far.value >= 0
-    assert far.value == 1
+        observer.merge(delta)
+        assert observer.value >= 0
+    assert observer.value == 1
 
 
 @given(histories(SUBJECT, size=40))
-def test_it_is_never_below_zero_and_exact_when_all_is_known(history: list[Any]) -> None:
-    world = World(SUBJECT)
+def test_value_is_never_negative_and_exact_after_convergence(history: list[Any]) -> None:
+    group = ReplicaGroup(SUBJECT)
     for step in history:
-        world.play([step])
-        assert all(counter.value >= counter.rights >= 0 for counter in world.values.values())
-    world.settle()
-    events = [event.what for event in world.reference.history.events]
+        group.run([step])
+        assert all(counter.value >= counter.rights >= 0 for counter in group.values.values())
+    group.settle()
+    events = [event.what for event in group.reference.history.events]
     exact = sum(n for kind, n, *_ in events if kind == "increment")
     exact -= sum(n for kind, n, *_ in events if kind == "decrement")
-    assert {counter.value for counter in world.values.values()} == {exact}
-    assert sum(counter.rights for counter in world.values.values()) <= exact
+    assert {counter.value for counter in group.values.values()} == {exact}
+    assert sum(counter.rights for counter in group.values.values()) <= exact
 
 
 @given(st.integers(1, 20), st.lists(st.integers(1, 8), max_size=10))
-def test_a_partition_cannot_sell_more_than_there_is(stock: int, orders: list[int]) -> None:
-    """Two halves of a cluster share the rights and sell on their own."""
-    left = holding(stock, "left")
+def test_partitioned_replicas_cannot_oversell(stock: int, orders: list[int]) -> None:
+    """Split the rights between two sides of a partition, which then sell independently."""
+    left = counter_with_rights(stock, "left")
     left_part = left.transfer(stock // 2, "right")
     right = BoundedCounter("right")
     right.merge(left)

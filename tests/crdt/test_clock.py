@@ -1,4 +1,4 @@
-"""Stamps grow and are later than those seen, and a wrong clock does not spoil those of others."""
+"""Tests for `HybridClock`: monotonicity, causality, and tolerance of wrong wall clocks."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import CausalContext, Delta, HybridClock, LWWMap, OutOfRange
-from coterie.crdt.clock import MAX_DRIFT_NS, MAX_TIMESTAMP, MAX_WALL
+from coterie.crdt.clock import MAX_DRIFT_NS, MAX_TIMESTAMP, MAX_WALL_CLOCK_NS
 from coterie.crdt.fragment import Fragment
 
 SECOND = 1_000_000_000
 YEAR = 365 * 86400 * SECOND
 
 
-class Wall:
-    """A wall clock in the hands of the test."""
+class FakeWallClock:
+    """A wall clock that the test controls."""
 
     def __init__(self, now: int = 1000 * SECOND) -> None:
         self.now = now
@@ -30,29 +30,29 @@ class Wall:
         max_size=30,
     )
 )
-def test_stamps_grow_whatever_the_wall_and_the_others_do(events: list[tuple[str, int]]) -> None:
-    wall = Wall(0)
+def test_timestamps_are_strictly_monotonic(events: list[tuple[str, int]]) -> None:
+    wall = FakeWallClock(0)
     clock = HybridClock(wall)
-    given_out = [0]
+    issued = [0]
     for kind, number in events:
         if kind == "wall":
             wall.now = number
         elif kind == "observe":
             clock.observe([number])
         else:
-            given_out.append(clock.tick())
-    assert given_out == sorted(set(given_out))
+            issued.append(clock.tick())
+    assert issued == sorted(set(issued))
 
 
-@given(st.integers(0, MAX_WALL), st.integers(0, MAX_TIMESTAMP - 1))
-def test_a_write_is_later_than_what_it_replaces(wall: int, after: int) -> None:
-    clock = HybridClock(Wall(wall))
+@given(st.integers(0, MAX_WALL_CLOCK_NS), st.integers(0, MAX_TIMESTAMP - 1))
+def test_tick_is_later_than_the_replaced_timestamp(wall: int, after: int) -> None:
+    clock = HybridClock(FakeWallClock(wall))
     assert clock.tick(after) > after
     assert clock.tick() > wall - 1
 
 
-def test_the_wall_jumps_back_and_forth() -> None:
-    wall = Wall()
+def test_clock_tolerates_wall_clock_jumps() -> None:
+    wall = FakeWallClock()
     clock = HybridClock(wall)
     first = clock.tick()
     wall.now -= 500 * SECOND
@@ -63,8 +63,8 @@ def test_the_wall_jumps_back_and_forth() -> None:
     assert clock.tick() == 2000 * SECOND
 
 
-def test_others_move_the_clock_within_the_drift_allowed() -> None:
-    wall = Wall()
+def test_received_timestamps_advance_clock_within_drift_limit() -> None:
+    wall = FakeWallClock()
     clock = HybridClock(wall, max_drift_ns=SECOND)
     clock.observe([wall.now + SECOND])
     assert clock.drifted == 0
@@ -74,8 +74,8 @@ def test_others_move_the_clock_within_the_drift_allowed() -> None:
     assert clock.tick() == wall.now + SECOND + 2
 
 
-def test_a_stamp_from_the_future_is_followed_but_does_not_drag_the_clock() -> None:
-    wall = Wall()
+def test_future_timestamp_is_superseded_without_advancing_clock() -> None:
+    wall = FakeWallClock()
     clock = HybridClock(wall)
     assert clock.tick(wall.now + YEAR) == wall.now + YEAR + 1
     assert clock.tick() == wall.now
@@ -83,9 +83,9 @@ def test_a_stamp_from_the_future_is_followed_but_does_not_drag_the_clock() -> No
     assert clock.tick() == wall.now + MAX_DRIFT_NS + 2
 
 
-def test_a_wrong_clock_locks_no_key() -> None:
-    ahead = LWWMap("z", clock=HybridClock(Wall(MAX_WALL)))
-    right = LWWMap("a", clock=HybridClock(Wall()))
+def test_wrong_clock_does_not_lock_keys() -> None:
+    ahead = LWWMap("z", clock=HybridClock(FakeWallClock(MAX_WALL_CLOCK_NS)))
+    right = LWWMap("a", clock=HybridClock(FakeWallClock()))
     ahead["k"] = "wrong"
     right.merge(ahead)
     assert right.clock.drifted == 1
@@ -100,8 +100,8 @@ def test_a_wrong_clock_locks_no_key() -> None:
     assert right.merge(ahead) is False
 
 
-def test_a_stamp_that_nobody_could_follow_is_refused_where_it_is_made() -> None:
-    wall = Wall(MAX_WALL + 1)
+def test_out_of_range_wall_clock_rejects_writes() -> None:
+    wall = FakeWallClock(MAX_WALL_CLOCK_NS + 1)
     values = LWWMap("a", clock=HybridClock(wall))
     with pytest.raises(OutOfRange, match="clock"):
         values.put("k", 1)
@@ -113,29 +113,31 @@ def test_a_stamp_that_nobody_could_follow_is_refused_where_it_is_made() -> None:
     assert values.value == {"k": 1}
 
 
-def test_the_last_stamp_is_followed_by_itself_and_the_clock_stays() -> None:
-    clock = HybridClock(Wall(1000))
+def test_max_timestamp_is_its_own_successor() -> None:
+    clock = HybridClock(FakeWallClock(1000))
     assert clock.tick(MAX_TIMESTAMP - 1) == MAX_TIMESTAMP
     assert clock.tick(MAX_TIMESTAMP) == MAX_TIMESTAMP
     assert clock.tick() == 1000
 
 
-def test_the_last_stamp_locks_no_key() -> None:
-    """Who has seen the write replaces it, whatever the stamps are: its dot is covered."""
+def test_max_timestamp_does_not_lock_keys() -> None:
+    """Overwrite a write with the maximum timestamp. Having seen its dot is enough to replace it."""
     forged = (MAX_TIMESTAMP, "z", 1, "forged")
-    spoiled = Delta(LWWMap.KIND, (Fragment({b"\x01k": (forged,)}, CausalContext([("z", 1, 1)])),))
-    right = LWWMap("a", clock=HybridClock(Wall()))
-    right.merge(Delta.from_bytes(spoiled.to_bytes()))
+    forged_delta = Delta(
+        LWWMap.KIND, (Fragment({b"\x01k": (forged,)}, CausalContext([("z", 1, 1)])),)
+    )
+    right = LWWMap("a", clock=HybridClock(FakeWallClock()))
+    right.merge(Delta.from_bytes(forged_delta.to_bytes()))
     changes = [right.put("k", "right"), right.delete("k"), right.put("k", "again")]
     assert right.value == {"k": "again"}
-    other = LWWMap("b", clock=HybridClock(Wall()))
+    other = LWWMap("b", clock=HybridClock(FakeWallClock()))
     for change, shown in zip(changes, ["right", None, "again"], strict=True):
         other.merge(change)
-        other.merge(spoiled)
+        other.merge(forged_delta)
         assert other.get("k") == shown
 
 
-def test_a_drift_is_not_negative() -> None:
+def test_negative_drift_limit_is_rejected() -> None:
     with pytest.raises(ValueError, match="max_drift_ns"):
         HybridClock(max_drift_ns=-1)
     assert HybridClock().tick() > 1_700_000_000 * SECOND

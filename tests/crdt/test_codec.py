@@ -1,4 +1,4 @@
-"""Any bytes give a state, a delta, or `CrdtError`; and what is read again is the same."""
+"""Tests for the decoder: any input yields a valid state or delta, or raises `CrdtError`."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ from coterie.crdt.context import MAX_COUNTER
 from coterie.crdt.store_format import STORE, decode_fragment
 from coterie.crdt.values import DELETED, MAX_VALUE_BYTES
 from tests.crdt.corruption import mutated
-from tests.crdt.histories import World, histories
+from tests.crdt.histories import ReplicaGroup, histories
 from tests.crdt.laws import SUBJECTS, Subject
 
 every_type = pytest.mark.parametrize("subject", SUBJECTS, ids=repr)
 
 
-def written(body: Any) -> bytes:
-    """An untrusted body, in this version of the format."""
+def encode_body(body: Any) -> bytes:
+    """Encode an arbitrary `body` with the current version byte."""
     data: bytes = msgpack.packb(body)
     return bytes([FORMAT]) + data
 
 
-def refused_or_sound(subject: Subject, data: bytes) -> None:
-    """The one error with nothing changed, or a value that keeps the laws."""
+def assert_rejected_or_valid(subject: Subject, data: bytes) -> None:
+    """Assert that decoding `data` raises `CrdtError` or yields a valid value."""
     x = subject.new("x")
     try:
         y = subject.type.from_bytes(data, "y")
@@ -73,13 +73,11 @@ def refused_or_sound(subject: Subject, data: bytes) -> None:
 
 @every_type
 @given(st.data())
-def test_mutated_bytes_give_a_sound_value_or_the_one_error(
-    subject: Subject, data: st.DataObject
-) -> None:
-    world = World(subject).play(data.draw(histories(subject, size=12)))
-    part = data.draw(st.sampled_from(world.parts()))
+def test_mutated_bytes_decode_or_raise_crdt_error(subject: Subject, data: st.DataObject) -> None:
+    group = ReplicaGroup(subject).run(data.draw(histories(subject, size=12)))
+    part = data.draw(st.sampled_from(group.parts()))
     for _ in range(5):
-        refused_or_sound(subject, data.draw(mutated(part.to_bytes())))
+        assert_rejected_or_valid(subject, data.draw(mutated(part.to_bytes())))
 
 
 plain = st.recursive(
@@ -87,33 +85,42 @@ plain = st.recursive(
     lambda inner: st.lists(inner, max_size=4),
     max_leaves=12,
 )
-contexts_told = st.lists(st.tuples(st.integers(-1, 2), st.integers(0, 5), st.integers(-1, 3)))
-told = contexts_told.map(lambda spans: [number for span in spans for number in span]) | plain
-keys_told = st.tuples(st.sampled_from([b"", b"\x01", "a"]), plain, st.binary(max_size=4)) | plain
-marks_told = st.lists(st.tuples(st.sampled_from([b"", b"\x01", b"a"]), told, told), max_size=3)
+span_lists = st.lists(st.tuples(st.integers(-1, 2), st.integers(0, 5), st.integers(-1, 3)))
+context_columns = (
+    span_lists.map(lambda spans: [number for span in spans for number in span]) | plain
+)
+key_columns = st.tuples(st.sampled_from([b"", b"\x01", "a"]), plain, st.binary(max_size=4)) | plain
+key_context_columns = st.lists(
+    st.tuples(st.sampled_from([b"", b"\x01", b"a"]), context_columns, context_columns), max_size=3
+)
 
 
 @every_type
-@given(st.tuples(told, told, keys_told, plain, plain, marks_told | plain))
-def test_well_formed_nonsense_is_the_one_error_too(
+@given(
+    st.tuples(
+        context_columns, context_columns, key_columns, plain, plain, key_context_columns | plain
+    )
+)
+def test_random_columns_decode_or_raise_crdt_error(
     subject: Subject, columns: tuple[Any, ...]
 ) -> None:
     for complete in (True, False):
         body = [subject.type.KIND, ["a", "b"], complete, *columns]
-        refused_or_sound(subject, written(body))
+        assert_rejected_or_valid(subject, encode_body(body))
 
 
 @every_type
 @given(st.binary(max_size=64))
-def test_arbitrary_bytes_are_the_one_error(subject: Subject, data: bytes) -> None:
-    for attempt in (data, bytes([FORMAT]) + data):
-        refused_or_sound(subject, attempt)
+def test_arbitrary_bytes_decode_or_raise_crdt_error(subject: Subject, data: bytes) -> None:
+    for candidate in (data, bytes([FORMAT]) + data):
+        assert_rejected_or_valid(subject, candidate)
         with suppress(CrdtError):
-            decode_fragment(attempt)
+            decode_fragment(candidate)
 
 
-# Two elements, 1 and 2, of replicas "a" and "b"; and a removal of 3, of which more was known.
-SOUND: list[Any] = [
+# A set with the elements 1 and 2 from replicas "a" and "b", and a removal of 3 that has an extra
+# context.
+VALID_BODY: list[Any] = [
     ORSet.KIND,
     ["a", "b"],
     True,
@@ -126,18 +133,18 @@ SOUND: list[Any] = [
 ]
 
 
-def with_part(*path: int, new: Any) -> list[Any]:
-    """The sound body with one part replaced."""
-    body: list[Any] = msgpack.unpackb(msgpack.packb(SOUND))
-    place = body
+def body_with(*path: int, new: Any) -> list[Any]:
+    """Return a copy of `VALID_BODY` in which the item at `path` is replaced by `new`."""
+    body: list[Any] = msgpack.unpackb(msgpack.packb(VALID_BODY))
+    parent = body
     for step in path[:-1]:
-        place = place[step]
-    place[path[-1]] = new
+        parent = parent[step]
+    parent[path[-1]] = new
     return body
 
 
-def test_the_sound_body_is_sound() -> None:
-    value = ORSet.from_bytes(written(SOUND), "x")
+def test_valid_body_decodes() -> None:
+    value = ORSet.from_bytes(encode_body(VALID_BODY), "x")
     assert value.value == {1, 2}
     assert value.context == CausalContext([("a", 1, 5), ("b", 1, 1)])
     assert value._kernel.extra == {b"\x03": CausalContext([("b", 3, 4)])}
@@ -149,94 +156,94 @@ def test_the_sound_body_is_sound() -> None:
         None,
         [],
         {},
-        SOUND[:8],
-        [*SOUND, []],
-        with_part(0, new=99),
-        with_part(0, new=True),
-        with_part(0, new=[]),
-        with_part(0, new=STORE),
-        with_part(1, new=["a", "a"]),
-        with_part(1, new=["a", ""]),
-        with_part(1, new=["a", b"b"]),
-        with_part(1, new={}),
-        with_part(1, new=["a"]),
-        with_part(2, new=1),
-        with_part(3, new=None),
-        with_part(3, new=[0, 1]),
-        with_part(3, new=[2, 1, 0]),
-        with_part(3, new=[-1, 1, 0]),
-        with_part(3, new=[0, 0, 0]),
-        with_part(3, new=[0, 1, -1]),
-        with_part(3, new=[0, 1, True]),
-        with_part(3, new=[0, True, 0]),
-        with_part(3, new=[0, 1.0, 0]),
-        with_part(3, new=[0, MAX_COUNTER + 1, 0]),
-        with_part(3, new=[0, 2, MAX_COUNTER - 1]),
-        with_part(3, new=[0, 3, 0, 0, 1, 0, 1, 1, 0]),  # out of order
-        with_part(3, new=[0, 1, 0, 0, 2, 0, 1, 1, 0]),  # one range in two
-        with_part(3, new=[0, 1, 4]),  # a live write that it has not seen
-        with_part(3, new=[0, 1, 0, 0, 3, 2, 1, 1, 0]),
-        with_part(4, new=[0, 2, 0]),
-        with_part(4, new=[0, 2, 0, 1, 1, 1]),
-        with_part(4, new=[0, 2, 0, 0, 2, 0]),  # the same write under two keys
-        with_part(4, new=[0, 1, 2**62]),
-        with_part(4, new=None),
-        with_part(5, new=None),
-        with_part(5, new=[]),
-        with_part(5, new=[b"", 1]),
-        with_part(5, 0, new=""),
-        with_part(5, 0, new=b"\x80"),
-        with_part(5, 0, new=b"x" * 129),
-        with_part(5, 1, new=0),
-        with_part(5, 1, new=-1),
-        with_part(5, 1, new=3),
-        with_part(5, 1, new=2),
-        with_part(5, 1, new=True),
-        with_part(5, 1, new=None),
-        with_part(5, 1, new=[1]),
-        with_part(5, 1, new=[1, 2]),
-        with_part(5, 1, new=[3, -1]),
-        with_part(5, 1, new=[1, True]),
-        with_part(5, 2, new="\x01\x02"),
-        with_part(5, 2, new=b"\x01\xc1"),
-        with_part(6, new=None),
-        with_part(6, new=[0]),
-        with_part(6, new=[0, 0, 0]),
-        with_part(6, new=[1, 0]),
-        with_part(6, new=[0, False]),
-        with_part(7, new=None),
-        with_part(7, new=[None]),
-        with_part(7, new=[[None]]),
-        with_part(7, new=[[None, False]]),
-        with_part(7, new=[[0, 0], ""]),
-        with_part(7, new=[1, "xy"]),
-        with_part(7, new=[[], [], []]),
-        with_part(8, new=None),
-        with_part(8, new={}),
-        with_part(8, 0, new=None),
-        with_part(8, 0, new=[b"\x03", []]),
-        with_part(8, 0, 0, new="\x03"),
-        with_part(8, 0, 0, new=b"\x80"),
-        with_part(8, 0, 1, new=None),
-        with_part(8, 0, 1, new=[0, 5]),
-        with_part(8, 0, 1, new=[2, 5, 0]),
-        with_part(8, 0, 2, new=[0, 0, 0]),
-        with_part(8, 0, 2, new=[0, 3, 0, 0, 1, 0]),
-        with_part(8, new=[SOUND[8][0], SOUND[8][0]]),
-        with_part(8, new=msgpack.ExtType(0, b"")),
+        VALID_BODY[:8],
+        [*VALID_BODY, []],
+        body_with(0, new=99),
+        body_with(0, new=True),
+        body_with(0, new=[]),
+        body_with(0, new=STORE),
+        body_with(1, new=["a", "a"]),
+        body_with(1, new=["a", ""]),
+        body_with(1, new=["a", b"b"]),
+        body_with(1, new={}),
+        body_with(1, new=["a"]),
+        body_with(2, new=1),
+        body_with(3, new=None),
+        body_with(3, new=[0, 1]),
+        body_with(3, new=[2, 1, 0]),
+        body_with(3, new=[-1, 1, 0]),
+        body_with(3, new=[0, 0, 0]),
+        body_with(3, new=[0, 1, -1]),
+        body_with(3, new=[0, 1, True]),
+        body_with(3, new=[0, True, 0]),
+        body_with(3, new=[0, 1.0, 0]),
+        body_with(3, new=[0, MAX_COUNTER + 1, 0]),
+        body_with(3, new=[0, 2, MAX_COUNTER - 1]),
+        body_with(3, new=[0, 3, 0, 0, 1, 0, 1, 1, 0]),  # out of order
+        body_with(3, new=[0, 1, 0, 0, 2, 0, 1, 1, 0]),  # adjacent spans
+        body_with(3, new=[0, 1, 4]),  # a live write outside the context
+        body_with(3, new=[0, 1, 0, 0, 3, 2, 1, 1, 0]),
+        body_with(4, new=[0, 2, 0]),
+        body_with(4, new=[0, 2, 0, 1, 1, 1]),
+        body_with(4, new=[0, 2, 0, 0, 2, 0]),  # the same write under two keys
+        body_with(4, new=[0, 1, 2**62]),
+        body_with(4, new=None),
+        body_with(5, new=None),
+        body_with(5, new=[]),
+        body_with(5, new=[b"", 1]),
+        body_with(5, 0, new=""),
+        body_with(5, 0, new=b"\x80"),
+        body_with(5, 0, new=b"x" * 129),
+        body_with(5, 1, new=0),
+        body_with(5, 1, new=-1),
+        body_with(5, 1, new=3),
+        body_with(5, 1, new=2),
+        body_with(5, 1, new=True),
+        body_with(5, 1, new=None),
+        body_with(5, 1, new=[1]),
+        body_with(5, 1, new=[1, 2]),
+        body_with(5, 1, new=[3, -1]),
+        body_with(5, 1, new=[1, True]),
+        body_with(5, 2, new="\x01\x02"),
+        body_with(5, 2, new=b"\x01\xc1"),
+        body_with(6, new=None),
+        body_with(6, new=[0]),
+        body_with(6, new=[0, 0, 0]),
+        body_with(6, new=[1, 0]),
+        body_with(6, new=[0, False]),
+        body_with(7, new=None),
+        body_with(7, new=[None]),
+        body_with(7, new=[[None]]),
+        body_with(7, new=[[None, False]]),
+        body_with(7, new=[[0, 0], ""]),
+        body_with(7, new=[1, "xy"]),
+        body_with(7, new=[[], [], []]),
+        body_with(8, new=None),
+        body_with(8, new={}),
+        body_with(8, 0, new=None),
+        body_with(8, 0, new=[b"\x03", []]),
+        body_with(8, 0, 0, new="\x03"),
+        body_with(8, 0, 0, new=b"\x80"),
+        body_with(8, 0, 1, new=None),
+        body_with(8, 0, 1, new=[0, 5]),
+        body_with(8, 0, 1, new=[2, 5, 0]),
+        body_with(8, 0, 2, new=[0, 0, 0]),
+        body_with(8, 0, 2, new=[0, 3, 0, 0, 1, 0]),
+        body_with(8, new=[VALID_BODY[8][0], VALID_BODY[8][0]]),
+        body_with(8, new=msgpack.ExtType(0, b"")),
     ],
     ids=repr,
 )
-def test_each_part_is_validated(body: Any) -> None:
+def test_invalid_field_is_rejected(body: Any) -> None:
     with pytest.raises(CrdtError):
-        ORSet.from_bytes(written(body), "x")
+        ORSet.from_bytes(encode_body(body), "x")
 
 
-def test_a_delta_is_no_state_and_a_state_no_delta() -> None:
-    with pytest.raises(CrdtError, match="a delta"):
-        ORSet.from_bytes(written(with_part(2, new=False)), "x")
-    with pytest.raises(CrdtError, match="a whole state"):
-        Delta.from_bytes(written(SOUND))
+def test_deltas_and_full_states_are_not_interchangeable() -> None:
+    with pytest.raises(CrdtError, match="got a delta"):
+        ORSet.from_bytes(encode_body(body_with(2, new=False)), "x")
+    with pytest.raises(CrdtError, match="got a full state"):
+        Delta.from_bytes(encode_body(VALID_BODY))
 
 
 EXT = msgpack.ExtType(5, b"")
@@ -314,26 +321,26 @@ def test_each_type_validates_its_leaves(kind: Any, key: bytes, payload: Any, sta
     keys = [b"", [len(key)], key]
     body = [kind.KIND, ["a"], False, [0, 1, 0], [0, 1, 0], keys, [stamp], [[payload]], []]
     with pytest.raises(CrdtError):
-        Delta.from_bytes(written(body))
+        Delta.from_bytes(encode_body(body))
 
 
 @pytest.mark.parametrize("data", [None, "x", bytearray(b"\x01"), memoryview(b"\x01"), 1, []])
-def test_what_is_no_bytes_is_the_one_error(data: Any) -> None:
+def test_non_bytes_input_raises_crdt_error(data: Any) -> None:
     for read in (Delta.from_bytes, decode_fragment, lambda d: ORSet.from_bytes(d, "x")):
         with pytest.raises(CrdtError):
             read(data)
 
 
-def test_another_version_is_named() -> None:
+def test_unknown_version_is_named_in_the_error() -> None:
     for version in (1, 3):
         with pytest.raises(CrdtError, match=f"version {version}"):
             ORSet.from_bytes(bytes([version]) + ORSet("a").to_bytes()[1:], "b")
 
 
-def test_only_kinds_that_are_welcome_are_read() -> None:
+def test_decoder_accepts_only_the_given_types() -> None:
     data = ORSet("a").to_bytes()
     assert decode(data, {ORSet.KIND: ORSet})[0] == ORSet.KIND
-    with pytest.raises(CrdtError, match="another type"):
+    with pytest.raises(CrdtError, match="different CRDT type"):
         decode(data, {LWWMap.KIND: LWWMap})
-    with pytest.raises(CrdtError, match="another type"):
+    with pytest.raises(CrdtError, match="different CRDT type"):
         decode_fragment(data)

@@ -1,4 +1,4 @@
-"""Equal fragments have equal bytes, and what is written can be read."""
+"""Tests for the encoder, whose output must be canonical and must round-trip."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie.crdt.fragment import Entry, Fragment, Mark, Payload
 from coterie.crdt.keys import encode_key
 from coterie.crdt.store_format import decode_fragment
 from tests.crdt.cluster import leaf_key
-from tests.crdt.histories import World, histories
+from tests.crdt.histories import ReplicaGroup, histories
 from tests.crdt.laws import SUBJECTS, Subject
 from tests.crdt.messages import told
 
@@ -23,7 +23,7 @@ every_type = pytest.mark.parametrize("subject", SUBJECTS, ids=repr)
 
 
 def test_golden_bytes() -> None:
-    """The layout on the wire and on disk: a change here is a new `FORMAT`."""
+    """Pin the wire and disk layout. Any change here requires a new `FORMAT`."""
     a = ORSet("a")
     a.add("x")
     delta = a.add("x")
@@ -43,26 +43,28 @@ GOLDEN_MAP = (
 
 
 def shuffled(fragment: Fragment, random: Random) -> Fragment:
-    """The same fragment, put together in another order."""
+    """Return an equal fragment whose dicts have a different insertion order."""
     entries, marks = list(fragment.entries.items()), list(fragment.marks.items())
     random.shuffle(entries)
     random.shuffle(marks)
     return fragment._replace(entries=dict(entries), marks=dict(marks))
 
 
-def encodes_the_same_in_whatever_order(subject: Subject, world: World, random: Random) -> None:
+def assert_encoding_is_order_independent(
+    subject: Subject, group: ReplicaGroup, random: Random
+) -> None:
     kind = subject.type.KIND
-    for delta, *_ in world.deltas:
+    for delta, *_ in group.deltas:
         data = delta.to_bytes()
         assert Delta.from_bytes(data).to_bytes() == data
         assert encode(kind, shuffled(delta.fragment(), random)) == data
-    for value in world.values.values():
+    for value in group.values.values():
         state = value._kernel.state()
         assert encode(kind, shuffled(state, random)) == value.to_bytes()
         assert subject.type.from_bytes(value.to_bytes(), "x").to_bytes() == value.to_bytes()
 
 
-def test_equal_states_have_equal_bytes_whoever_came_first() -> None:
+def test_equal_states_encode_equally_regardless_of_merge_order() -> None:
     sets = [ORSet(name) for name in ("a", "b", "c")]
     for at, elements in enumerate(sets):
         for number in range(3):
@@ -78,14 +80,14 @@ def test_equal_states_have_equal_bytes_whoever_came_first() -> None:
 
 @every_type
 @given(st.data(), st.integers(0, 2**32))
-def test_bytes_do_not_follow_the_order_of_events(
+def test_encoding_does_not_depend_on_insertion_order(
     subject: Subject, data: st.DataObject, seed: int
 ) -> None:
-    world = World(subject).play(data.draw(histories(subject)))
-    encodes_the_same_in_whatever_order(subject, world, Random(seed))
+    group = ReplicaGroup(subject).run(data.draw(histories(subject)))
+    assert_encoding_is_order_independent(subject, group, Random(seed))
 
 
-def test_replica_names_stand_once() -> None:
+def test_replica_name_is_encoded_once() -> None:
     name = "replica" * 20
     a = ORSet(name)
     for number in range(50):
@@ -95,7 +97,7 @@ def test_replica_names_stand_once() -> None:
     assert a.to_bytes().count(name.encode()) == 1
 
 
-# Leaves of every kind.
+# Arbitrary leaves.
 
 names = st.sampled_from(["a", "ü" * 20, "\U0001f600" * 100])
 contexts = st.lists(st.tuples(names, st.integers(1, 2**40)), max_size=4).map(
@@ -107,7 +109,7 @@ payloads = st.one_of(st.none(), st.integers(), st.text(max_size=9), st.binary(ma
 
 @dataclass
 class Leaf:
-    """What is to be said of one key of a map in a store."""
+    """The state of one key of a map in a store, as it is sent."""
 
     key: bytes
     entry: Entry
@@ -116,7 +118,7 @@ class Leaf:
 
 @dataclass
 class Leaves:
-    """Leaves that can stand in one message: no dot and no key comes twice."""
+    """Leaves that are valid in one message, because their keys and dots are unique."""
 
     drawn: list[tuple[str, list[tuple[str, Payload]], CausalContext, CausalContext]]
     leaves: list[Leaf] = field(default_factory=list)
@@ -124,14 +126,14 @@ class Leaves:
 
     def __post_init__(self) -> None:
         prefix = leaf_key("")[:-2] + bytes([LWWMap.KIND])
-        for name, writes, slots, beyond in self.drawn:
+        for name, writes, covered, beyond in self.drawn:
             entry = []
             for replica, payload in writes:
                 counter = self.known.last(replica) + 1 + len(name)
                 self.known.add((replica, counter))
                 entry.append((2**62 + counter, replica, counter, payload))
             key = prefix + encode_key(name)
-            mark = Mark(tuple(slots.spans()), beyond)
+            mark = Mark(tuple(covered.spans()), beyond)
             self.leaves.append(Leaf(key, tuple(sorted(entry, reverse=True)), mark))
 
 
@@ -148,7 +150,7 @@ leaves = st.lists(
 
 
 @given(leaves)
-def test_leaves_arrive_as_they_were_told(drawn: Leaves) -> None:
+def test_leaves_round_trip(drawn: Leaves) -> None:
     leaves = {leaf.key: (leaf.entry, leaf.mark) for leaf in drawn.leaves}
     fragment = decode_fragment(told(drawn.known, leaves))
     assert {key: (entry, mark) for key, entry, mark in fragment.leaves()} == leaves

@@ -1,4 +1,4 @@
-"""Columns are read as they were written; untrusted ones give values or `CrdtError`."""
+"""Tests for the column encodings, with both valid and untrusted input."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 
 from coterie.crdt import CausalContext, CrdtError
 from coterie.crdt.codec import (
-    PREFIX_BYTES_MAX,
+    MAX_PREFIX_BYTES,
+    encode_runs,
     pack_keys,
     pack_payloads,
     pack_stamps,
     require,
     require_ints,
-    runs,
     unpack_keys,
     unpack_payloads,
     unpack_stamps,
@@ -40,44 +40,44 @@ payload_lists = st.one_of(
 stamps = st.integers(0, 2**63 - 1)
 
 
-def carried(column: Any) -> Any:
-    """A column after its journey."""
+def through_msgpack(column: Any) -> Any:
+    """Return `column` after packing and unpacking it with msgpack."""
     return msgpack.unpackb(msgpack.packb(column))
 
 
 @given(key_lists)
-def test_keys_come_back(keys: list[bytes]) -> None:
-    column = carried(pack_keys(keys))
+def test_keys_round_trip(keys: list[bytes]) -> None:
+    column = through_msgpack(pack_keys(keys))
     assert unpack_keys(column) == keys
-    assert column == [] or len(column[0]) <= PREFIX_BYTES_MAX
+    assert column == [] or len(column[0]) <= MAX_PREFIX_BYTES
 
 
 @given(st.lists(stamps) | st.lists(st.just(0)))
-def test_stamps_come_back(stamps: list[int]) -> None:
-    column = carried(pack_stamps(stamps))
+def test_timestamps_round_trip(stamps: list[int]) -> None:
+    column = through_msgpack(pack_stamps(stamps))
     assert unpack_stamps(column, len(stamps)) == stamps
     assert (column == []) is not any(stamps)
 
 
 @given(payload_lists)
-def test_payloads_come_back(payloads: list[Any]) -> None:
-    again = unpack_payloads(carried(pack_payloads(payloads)), len(payloads))
-    assert [(type(each), each) for each in again] == [(type(each), each) for each in payloads]
+def test_payloads_round_trip(payloads: list[Any]) -> None:
+    decoded = unpack_payloads(through_msgpack(pack_payloads(payloads)), len(payloads))
+    assert [(type(each), each) for each in decoded] == [(type(each), each) for each in payloads]
 
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.integers(1, 9)), unique=True).map(sorted))
-def test_runs_are_the_spans_of_a_context(dots: list[tuple[int, int]]) -> None:
-    flat = list(runs(dots))
+def test_runs_match_the_spans_of_a_context(dots: list[tuple[int, int]]) -> None:
+    flat = list(encode_runs(dots))
     context = CausalContext((str(index), counter, counter) for index, counter in dots)
     spans = zip(*[iter(flat)] * 3, strict=True)
     assert [(str(at), low, low + length) for at, low, length in spans] == [*context.spans()]
 
 
-def test_what_is_alike_is_said_once() -> None:
+def test_repeated_content_is_encoded_once() -> None:
     keys = [b"key %04d" % number for number in range(1000)]
     prefix, lengths, blob = pack_keys(keys)
     assert (prefix, lengths, len(blob)) == (b"key 0", 3, 3000)
-    assert pack_keys([b"x" * 500])[0] == b"x" * PREFIX_BYTES_MAX
+    assert pack_keys([b"x" * 500])[0] == b"x" * MAX_PREFIX_BYTES
     assert pack_stamps([10**18, 10**18 + 1, 10**18 - 1]) == [10**18, 1, -2]
     assert pack_payloads(["ab", "cd"]) == [2, "abcd"]
     assert pack_payloads(["", ""]) == [[0, 0], ""]
@@ -104,7 +104,7 @@ anything = st.recursive(
     ids=["keys", "stamps", "payloads", "ints"],
 )
 @given(anything | st.lists(anything, min_size=2, max_size=3))
-def test_a_stranger_s_column_is_values_or_the_one_error(
+def test_untrusted_column_decodes_or_raises_crdt_error(
     unpack: Callable[[Any], list[Any]], column: Any
 ) -> None:
     try:
@@ -118,7 +118,7 @@ def test_a_stranger_s_column_is_values_or_the_one_error(
     ("count", "column"),
     [(0, []), (2, []), (2, [5, -5]), (2, [0, 0])],
 )
-def test_stamps_are_as_many_as_writes(count: int, column: list[int]) -> None:
+def test_timestamp_count_must_match_write_count(count: int, column: list[int]) -> None:
     assert len(unpack_stamps(column, count)) == count
     if column:
         for other in (0, 1, 3):
@@ -127,14 +127,14 @@ def test_stamps_are_as_many_as_writes(count: int, column: list[int]) -> None:
 
 
 @pytest.mark.parametrize("column", [[["a", "b"]], [1, "ab"], [[1, 1], b"ab"], [[0, 2], "ab"]])
-def test_payloads_are_as_many_as_writes(column: list[Any]) -> None:
+def test_payload_count_must_match_write_count(column: list[Any]) -> None:
     assert len(unpack_payloads(column, 2)) == 2
     for other in (0, 1, 3):
         with pytest.raises(CrdtError):
             unpack_payloads(column, other)
 
 
-def test_require_is_the_one_error() -> None:
+def test_require_raises_crdt_error() -> None:
     require(True)
     with pytest.raises(CrdtError, match="malformed bytes"):
         require(False)

@@ -1,4 +1,4 @@
-"""A causal context is a set of dots: it must agree with a plain set on everything."""
+"""Tests for `CausalContext`, which must behave exactly like a plain set of dots."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ spans = st.lists(
 dots = st.tuples(st.sampled_from("abc"), st.integers(0, 40))
 
 
-def plain(spans: list[Span]) -> set[Dot]:
+def dot_set(spans: list[Span]) -> set[Dot]:
     return {(replica, n) for replica, low, high in spans for n in range(low, high + 1)}
 
 
 @given(spans, dots)
-def test_it_holds_what_was_added(added: list[Span], dot: Dot) -> None:
+def test_context_contains_exactly_the_added_dots(added: list[Span], dot: Dot) -> None:
     context, expected = CausalContext(), set[Dot]()
     for span in added:
-        news = plain([span])
-        assert context.add_span(*span) == bool(news - expected)
-        expected |= news
+        new_dots = dot_set([span])
+        assert context.add_span(*span) == bool(new_dots - expected)
+        expected |= new_dots
         context.check()
     assert (dot in context) is (dot in expected)
     assert all(d in context for d in expected)
-    assert plain(list(context.spans())) == expected
+    assert dot_set(list(context.spans())) == expected
     assert bool(context) is bool(expected)
     assert context == CausalContext(reversed(added))
     assert context.last("a") == max((n for r, n in expected if r == "a"), default=0)
 
 
 @given(spans)
-def test_its_form_is_the_shortest_and_in_order(added: list[Span]) -> None:
+def test_spans_are_sorted_and_coalesced(added: list[Span]) -> None:
     listed = list(CausalContext(added).spans())
     assert listed == sorted(listed)
     for (one, _, high), (two, low, _) in pairwise(listed):
@@ -52,29 +52,29 @@ def test_its_form_is_the_shortest_and_in_order(added: list[Span]) -> None:
 def test_union_and_difference(one: list[Span], two: list[Span]) -> None:
     context, other = CausalContext(one), CausalContext(two)
     beyond = list(context.beyond(other))
-    assert plain(beyond) == plain(one) - plain(two)
+    assert dot_set(beyond) == dot_set(one) - dot_set(two)
     assert list(CausalContext(beyond).spans()) == beyond
-    assert context.covers(other) is (plain(two) <= plain(one))
+    assert context.covers(other) is (dot_set(two) <= dot_set(one))
     union = context.copy()
-    assert union.merge(other) == bool(plain(two) - plain(one))
+    assert union.merge(other) == bool(dot_set(two) - dot_set(one))
     union.check()
-    assert plain(list(union.spans())) == plain(one) | plain(two)
-    assert plain([*context.common(other).spans()]) == plain(one) & plain(two)
+    assert dot_set(list(union.spans())) == dot_set(one) | dot_set(two)
+    assert dot_set([*context.common(other).spans()]) == dot_set(one) & dot_set(two)
     context.common(other).check()
     assert context == CausalContext(one)
 
 
 @given(spans, st.sampled_from("ab"))
-def test_a_new_event_comes_after_the_last(added: list[Span], replica: str) -> None:
+def test_advance_adds_the_dot_after_the_last(added: list[Span], replica: str) -> None:
     context = CausalContext(added)
     counter = context.last(replica) + 1
     assert context.advance(replica) == counter
     context.check()
-    assert plain([*context.spans()]) == plain(added) | {(replica, counter)}
+    assert dot_set([*context.spans()]) == dot_set(added) | {(replica, counter)}
 
 
 @given(st.permutations(range(1, 12)))
-def test_gaps_close_in_whatever_order_events_come(order: list[int]) -> None:
+def test_gaps_close_in_any_arrival_order(order: list[int]) -> None:
     context = CausalContext()
     for counter in order:
         assert context.add(("a", counter))
@@ -83,21 +83,21 @@ def test_gaps_close_in_whatever_order_events_come(order: list[int]) -> None:
 
 
 @given(spans, spans)
-def test_a_copy_goes_its_own_way(one: list[Span], two: list[Span]) -> None:
+def test_copy_is_independent(one: list[Span], two: list[Span]) -> None:
     context = CausalContext(one)
-    twin = context.copy()
-    twin.merge(CausalContext(two))
+    clone = context.copy()
+    clone.merge(CausalContext(two))
     assert context == CausalContext(one)
     context.merge(CausalContext(two))
-    assert context == twin
+    assert context == clone
 
 
-def test_the_greatest_counters() -> None:
+def test_counters_are_limited_to_max_counter() -> None:
     context = CausalContext([("a", 1, MAX_COUNTER)])
     assert ("a", MAX_COUNTER) in context
     assert ("a", MAX_COUNTER + 1) not in context
     assert not context.add_span("a", 5, MAX_COUNTER)
-    with pytest.raises(OutOfRange, match="no event of 'a' is left"):
+    with pytest.raises(OutOfRange, match="replica 'a' has exhausted its dot counter"):
         context.advance("a")
     with pytest.raises(OutOfRange):
         CausalContext([("a", MAX_COUNTER, MAX_COUNTER)]).advance("a")
@@ -107,7 +107,7 @@ def test_the_greatest_counters() -> None:
     ]
 
 
-def test_it_prints_and_is_not_hashed() -> None:
+def test_context_has_a_repr_and_is_unhashable() -> None:
     context = CausalContext([("b", 1, 2), ("a", 4, 4)])
     assert repr(context) == "CausalContext(a:4-4, b:1-2)"
     assert context != {("a", 4)}
@@ -118,19 +118,19 @@ def test_it_prints_and_is_not_hashed() -> None:
 vectors = st.dictionaries(st.sampled_from("abcd"), st.integers(1, 30))
 
 
-def on(vector: dict[str, int], added: list[Span]) -> CausalContext:
-    """A context that stands on a baseline with these events."""
+def with_baseline(vector: dict[str, int], added: list[Span]) -> CausalContext:
+    """Return a context with the dots `added` on top of the baseline `vector`."""
     common = CausalContext((replica, 1, seen) for replica, seen in vector.items())
     return CausalContext(added, common.as_baseline())
 
 
 @given(vectors, vectors, spans, spans, dots)
-def test_on_a_baseline_it_is_the_same_set(
+def test_baseline_does_not_affect_set_operations(
     one: dict[str, int], two: dict[str, int], added: list[Span], more: list[Span], dot: Dot
 ) -> None:
     bases = [(one, one), (one, two), (one, {}), ({}, two)]
     for first, second in bases:
-        mine, theirs = on(first, added), on(second, more)
+        mine, theirs = with_baseline(first, added), with_baseline(second, more)
         plain_mine, plain_theirs = CausalContext(mine.spans()), CausalContext(theirs.spans())
         mine.check()
         assert (dot in mine) is (dot in plain_mine)
@@ -148,7 +148,7 @@ def test_on_a_baseline_it_is_the_same_set(
         assert joined.merge(theirs) is plain_joined.merge(plain_theirs)
         joined.check()
         assert joined == plain_joined
-        assert mine == plain_mine, "a copy goes its own way"
+        assert mine == plain_mine, "modifying a copy changed the original"
         for replica in "abc":
             assert mine.last(replica) == plain_mine.last(replica)
             assert joined.advance(replica) == plain_joined.advance(replica)
@@ -156,10 +156,10 @@ def test_on_a_baseline_it_is_the_same_set(
 
 
 @given(vectors, vectors, spans)
-def test_it_stands_on_a_baseline_that_it_covers(
+def test_context_rebases_only_onto_a_covered_baseline(
     one: dict[str, int], two: dict[str, int], added: list[Span]
 ) -> None:
-    context, baseline = on(one, added), on(two, []).baseline
+    context, baseline = with_baseline(one, added), with_baseline(two, []).baseline
     before = [*context.spans()]
     covers = context.covers(CausalContext(baseline=baseline))
     assert context.stand_on(baseline) is covers
@@ -169,4 +169,6 @@ def test_it_stands_on_a_baseline_that_it_covers(
     own = context.as_baseline()
     assert context.stand_on(own)
     assert [*context.spans()] == before
-    assert all(low > 1 for _, low, _ in context.beyond_baseline()), "only what is behind gaps"
+    assert all(low > 1 for _, low, _ in context.beyond_baseline()), (
+        "only dots after a gap may remain"
+    )

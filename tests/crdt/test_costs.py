@@ -1,4 +1,4 @@
-"""What disorder, loss and size may cost: bytes and steps are counted, not seconds."""
+"""Bounds the cost of reordering, loss and large inputs, measured in bytes and calls, not time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from coterie.crdt import (
     OutOfRange,
     PNCounter,
 )
-from coterie.crdt.codec import AHEAD_SPANS_MAX
+from coterie.crdt.codec import MAX_EXTRA_CONTEXT_SPANS
 from coterie.crdt.context import MAX_COUNTER
 from coterie.crdt.counter import LIMIT
 from coterie.crdt.values import pack
@@ -33,7 +33,7 @@ def shuffled(size: int) -> tuple[ORSet, list[Delta]]:
     return a, deltas
 
 
-def test_deltas_out_of_order_cost_each_its_own() -> None:
+def test_state_grows_linearly_with_reordered_deltas() -> None:
     sizes = []
     for size in (1000, 2000):
         a, deltas = shuffled(size)
@@ -51,7 +51,7 @@ def test_deltas_out_of_order_cost_each_its_own() -> None:
     assert sizes[1] < 2.5 * sizes[0]
 
 
-def test_one_that_was_lost_costs_each_key_a_few_bytes_until_it_is_made_good() -> None:
+def test_lost_delta_costs_a_few_bytes_per_key_until_recovered() -> None:
     a, b = ORSet("a"), ORSet("b")
     a.add("lost")
     for number in range(1000):
@@ -67,7 +67,7 @@ def test_one_that_was_lost_costs_each_key_a_few_bytes_until_it_is_made_good() ->
     assert b.residue == 0
 
 
-def test_one_lost_in_a_hundred_does_not_multiply_the_state() -> None:
+def test_one_percent_loss_does_not_inflate_the_state() -> None:
     a, b, random = LWWMap("a"), LWWMap("b"), Random(2)
     for number in range(2000):
         delta = a.put(f"key {number}", number)
@@ -76,23 +76,25 @@ def test_one_lost_in_a_hundred_does_not_multiply_the_state() -> None:
     assert len(b.to_bytes()) < 4 * len(a.to_bytes())
 
 
-def test_keys_that_know_much_ahead_are_refused_before_they_add_up() -> None:
+def test_delta_with_too_many_extra_context_spans_is_rejected() -> None:
     spans = 2000
     known = [number for at in range(spans) for number in (0, 2 * at + 1, 0)]
-    marks = [[pack(at), [], [0, 10**6 + at, 0]] for at in range(1 + AHEAD_SPANS_MAX // spans)]
+    marks = [
+        [pack(at), [], [0, 10**6 + at, 0]] for at in range(1 + MAX_EXTRA_CONTEXT_SPANS // spans)
+    ]
     with pytest.raises(CrdtError):
         Delta.from_bytes(body(ORSet.KIND, known, [], [], [], [], marks))
     Delta.from_bytes(body(ORSet.KIND, known, [], [], [], [], marks[:100]))
 
 
-def test_a_list_in_itself_or_in_a_million_places_is_too_large() -> None:
+def test_cyclic_or_exponentially_shared_list_is_rejected() -> None:
     many: list[Any] = []
     for _ in range(60):
         many = [many, many]
-    endless: list[Any] = []
-    endless += [endless, endless]
+    cyclic: list[Any] = []
+    cyclic += [cyclic, cyclic]
     elements, entries = ORSet("a"), LWWMap("a")
-    for value in (many, endless, [[0] * 5000] * 5000, [0] * 10**8):
+    for value in (many, cyclic, [[0] * 5000] * 5000, [0] * 10**8):
         changes: list[Callable[[Any], object]] = [
             lambda value: entries.put("k", value),
             elements.add,
@@ -105,40 +107,40 @@ def test_a_list_in_itself_or_in_a_million_places_is_too_large() -> None:
     assert (entries, elements) == (LWWMap("b"), ORSet("b"))
 
 
-def test_a_read_in_order_looks_at_what_changed_and_not_at_all_that_was_deleted() -> None:
+def test_ordered_read_checks_only_changed_keys() -> None:
     entries = LWWMap("a")
     entries.update({f"key {number}": number for number in range(1000)})
     for key in list(entries):
         del entries[key]
     assert len(entries) == 0
-    asked, order = list[bytes](), entries._kernel.order
-    real = order._shown
+    checked_keys, order = list[bytes](), entries._kernel.order
+    real = order._is_visible
 
     def watched(key: bytes) -> bool:
-        asked.append(key)
+        checked_keys.append(key)
         return real(key)
 
-    order._shown = watched
+    order._is_visible = watched
     entries["key 1"] = 1
     assert len(entries) == 1
-    assert len(asked) == 1
+    assert len(checked_keys) == 1
 
 
-def test_parts_of_a_map_are_values_of_their_own_when_they_leave_it() -> None:
-    whole = ORMap("m")
-    whole.set("a").add("x")
-    whole.set("b").add("y")
-    part = whole.set("a").fork("s")
+def test_exported_nested_values_are_independent() -> None:
+    outer = ORMap("m")
+    outer.set("a").add("x")
+    outer.set("b").add("y")
+    part = outer.set("a").fork("s")
     assert part.value == {"x"}
-    assert part.merge(whole.set("b"))
+    assert part.merge(outer.set("b"))
     assert part.value == {"x", "y"}
-    whole.set("a").add("z")
-    again = ORSet.from_bytes(whole.set("a").to_bytes(), "t")
+    outer.set("a").add("z")
+    again = ORSet.from_bytes(outer.set("a").to_bytes(), "t")
     again.merge(part)
     assert again.value == {"x", "y", "z"}
 
 
-def test_a_mapping_that_gives_a_key_twice_makes_one_event_of_it() -> None:
+def test_duplicate_key_in_update_is_written_once() -> None:
     class Twice(dict[str, int]):
         def items(self) -> Any:
             return [("a", 1), ("a", 2), ("b", 3)]
@@ -152,7 +154,7 @@ def test_a_mapping_that_gives_a_key_twice_makes_one_event_of_it() -> None:
             a.update(wrong)  # type: ignore[arg-type]
 
 
-def test_a_change_of_many_keys_is_all_or_nothing_also_when_events_run_out() -> None:
+def test_multi_key_change_is_atomic_when_the_dot_counter_overflows() -> None:
     elements = ORSet("a")
     for number in range(3):
         elements.add(number)
@@ -163,11 +165,11 @@ def test_a_change_of_many_keys_is_all_or_nothing_also_when_events_run_out() -> N
     assert elements.to_bytes() == before
 
 
-def test_what_is_known_to_be_taken_is_taken_also_where_a_transfer_is_not_known() -> None:
+def test_decrement_counts_even_if_its_transfer_is_missing() -> None:
     a, b, c = BoundedCounter("a"), BoundedCounter("b"), BoundedCounter("c")
-    added, handed = a.increment(10), a.transfer(5, "b")
+    added, transferred = a.increment(10), a.transfer(5, "b")
     b.merge(added)
-    b.merge(handed)
+    b.merge(transferred)
     taken = b.decrement(5)
     c.merge(added)
     c.merge(taken)
@@ -177,7 +179,7 @@ def test_what_is_known_to_be_taken_is_taken_also_where_a_transfer_is_not_known()
     assert d.value == 0
 
 
-def test_a_value_beyond_the_range_can_be_brought_back_into_it() -> None:
+def test_overflowed_counter_can_still_be_decremented() -> None:
     a, b = PNCounter("a"), PNCounter("b")
     a.increment(LIMIT)
     b.increment(LIMIT)
@@ -189,7 +191,7 @@ def test_a_value_beyond_the_range_can_be_brought_back_into_it() -> None:
     assert a.value == 2 * LIMIT - 5
 
 
-def test_a_clock_gives_whole_nanoseconds() -> None:
+def test_clock_of_wrong_type_is_rejected() -> None:
     entries = LWWMap("a", clock=HybridClock(lambda: 1.5))  # type: ignore[arg-type,return-value]
     with pytest.raises(TypeError, match="nanoseconds"):
         entries.put("k", 1)
@@ -198,7 +200,7 @@ def test_a_clock_gives_whole_nanoseconds() -> None:
     assert entries == LWWMap("b")
 
 
-def test_the_same_write_from_the_future_is_counted_once() -> None:
+def test_duplicate_future_write_counts_as_drift_once() -> None:
     ahead, here = (
         LWWMap("a", clock=HybridClock(lambda: 10**18)),
         LWWMap("b", clock=HybridClock(lambda: 1)),

@@ -1,4 +1,4 @@
-"""A counter counts every change once, also across resets, and never wraps."""
+"""Tests for counters, which count every update once, even across resets, and never wrap."""
 
 from __future__ import annotations
 
@@ -21,30 +21,30 @@ changes = pytest.mark.parametrize(
 
 
 @both
-def test_increments_of_all_are_counted_once(kind: type[Counter]) -> None:
+def test_duplicated_increments_are_counted_once(kind: type[Counter]) -> None:
     a, b, late = kind("a"), kind("b"), kind("late")
     assert (a.value, repr(a)) == (0, f"{kind.__name__}(0)")
-    told = [a.increment(), a.increment(4), b.increment(7)]
+    deltas = [a.increment(), a.increment(4), b.increment(7)]
     for value in (a, b, late):
-        for delta in [*told, *reversed(told)]:
+        for delta in [*deltas, *reversed(deltas)]:
             value.merge(delta)
         assert value.value == 12
     assert a == b == late
 
 
-def test_a_growing_counter_cannot_be_lowered() -> None:
+def test_gcounter_has_no_decrement_or_reset() -> None:
     assert not hasattr(GCounter, "decrement")
     assert not hasattr(GCounter, "reset")
 
 
 @both
-def test_nothing_is_added_by_nothing(kind: type[Counter]) -> None:
+def test_zero_increment_is_a_no_op(kind: type[Counter]) -> None:
     a, b = kind("a"), kind("b")
     b.merge(a.increment(0))
     assert a.value == b.value == 0
 
 
-def test_increments_and_decrements_of_all_add_up() -> None:
+def test_increments_and_decrements_add_up_across_replicas() -> None:
     a, b = PNCounter("a"), PNCounter("b")
     a.increment()
     a.increment(4)
@@ -54,7 +54,7 @@ def test_increments_and_decrements_of_all_add_up() -> None:
     assert a.value == b.value == -2
 
 
-def test_a_reset_takes_what_it_saw_and_concurrent_changes_survive() -> None:
+def test_reset_removes_observed_updates_and_keeps_concurrent_updates() -> None:
     a = PNCounter("a")
     a.increment(5)
     b = a.fork("b")
@@ -66,7 +66,7 @@ def test_a_reset_takes_what_it_saw_and_concurrent_changes_survive() -> None:
     assert a.value == b.value == 1
 
 
-def test_two_resets_at_once_subtract_nothing_twice() -> None:
+def test_concurrent_resets_do_not_subtract_twice() -> None:
     a = PNCounter("a")
     a.increment(5)
     b, c = a.fork("b"), a.fork("c")
@@ -83,7 +83,7 @@ def test_two_resets_at_once_subtract_nothing_twice() -> None:
     assert a.merge(b) is False
 
 
-def test_a_reset_of_nothing_is_no_change() -> None:
+def test_reset_of_empty_counter_is_a_no_op() -> None:
     a = PNCounter("a")
     assert not a.fork("b").merge(a.reset())
     a.increment(0)
@@ -92,7 +92,7 @@ def test_a_reset_of_nothing_is_no_change() -> None:
     assert not a.fork("b").merge(a.reset())
 
 
-def test_a_reset_speaks_of_every_part() -> None:
+def test_reset_delta_covers_every_part() -> None:
     a = PNCounter("a")
     for number in range(20):
         a.merge(PNCounter(f"r{number}").increment(number))
@@ -101,7 +101,7 @@ def test_a_reset_speaks_of_every_part() -> None:
     assert late.value == a.value == 0
 
 
-def test_later_deltas_carry_the_earlier_ones_of_their_replica() -> None:
+def test_later_delta_includes_earlier_increments_of_its_replica() -> None:
     a, b = PNCounter("a"), PNCounter("b")
     first, second = a.increment(3), a.increment(4)
     b.merge(second)
@@ -112,7 +112,7 @@ def test_later_deltas_carry_the_earlier_ones_of_their_replica() -> None:
     assert b == a
 
 
-def test_a_fork_and_its_original_both_go_on() -> None:
+def test_fork_and_original_count_independently() -> None:
     a = PNCounter("a")
     a.increment(10)
     b = a.fork("b")
@@ -126,7 +126,7 @@ def test_a_fork_and_its_original_both_go_on() -> None:
 
 @changes
 @pytest.mark.parametrize("amount", [-1, -(2**63), 2**63, 2**64])
-def test_amounts_out_of_range_change_nothing(kind: type[Counter], change: str, amount: int) -> None:
+def test_out_of_range_amount_changes_nothing(kind: type[Counter], change: str, amount: int) -> None:
     a = kind("a")
     a.increment(3)
     before = a.to_bytes()
@@ -137,14 +137,14 @@ def test_amounts_out_of_range_change_nothing(kind: type[Counter], change: str, a
 
 @changes
 @pytest.mark.parametrize("amount", [True, 1.0, "1", None, ""])
-def test_amounts_are_ints(kind: type[Counter], change: str, amount: Any) -> None:
+def test_amount_must_be_an_int(kind: type[Counter], change: str, amount: Any) -> None:
     a = kind("a")
     with pytest.raises(TypeError, match=f"not {type(amount).__name__}"):
         getattr(a, change)(amount)
     assert a == kind("b")
 
 
-def test_sixty_three_bits_and_no_more() -> None:
+def test_totals_are_limited_to_63_bits() -> None:
     a = PNCounter("a")
     a.increment(LIMIT)
     assert PNCounter.from_bytes(a.to_bytes(), "b").value == LIMIT
@@ -159,7 +159,7 @@ def test_sixty_three_bits_and_no_more() -> None:
     assert a.value == 0
 
 
-def test_a_growing_counter_has_sixty_three_bits() -> None:
+def test_gcounter_is_limited_to_63_bits() -> None:
     a = GCounter("a")
     a.increment(LIMIT - 1)
     b = GCounter.from_bytes(a.to_bytes(), "b")
@@ -173,7 +173,7 @@ def test_a_growing_counter_has_sixty_three_bits() -> None:
     assert a.value == LIMIT + 1
 
 
-def test_the_total_of_all_is_bounded_on_both_sides() -> None:
+def test_value_is_also_bounded_below() -> None:
     a, b = PNCounter("a"), PNCounter("b")
     b.decrement(LIMIT)
     a.merge(b)
@@ -186,8 +186,8 @@ def test_the_total_of_all_is_bounded_on_both_sides() -> None:
     assert a.value == 1 - LIMIT
 
 
-def test_a_reset_makes_no_room_for_what_a_replica_ever_added() -> None:
-    """Totals only grow, so 63 bits are what one replica can add in the life of a counter."""
+def test_reset_does_not_free_up_the_range_of_totals() -> None:
+    """Totals only grow, so a replica can add at most 63 bits over a counter's lifetime."""
     a = PNCounter("a")
     a.increment(LIMIT)
     a.reset()
@@ -196,7 +196,7 @@ def test_a_reset_makes_no_room_for_what_a_replica_ever_added() -> None:
     assert a.value == 0
 
 
-def test_a_merge_beyond_sixty_three_bits_does_not_wrap() -> None:
+def test_merge_beyond_63_bits_does_not_wrap() -> None:
     a, b = PNCounter("a"), PNCounter("b")
     a.increment(LIMIT)
     b.increment(LIMIT)
@@ -209,7 +209,7 @@ def test_a_merge_beyond_sixty_three_bits_does_not_wrap() -> None:
 
 
 @given(st.lists(st.integers(0, 2**62), max_size=6))
-def test_totals_are_exact_or_refused(amounts: list[int]) -> None:
+def test_increments_are_exact_or_rejected(amounts: list[int]) -> None:
     a, total = PNCounter("a"), 0
     for amount in amounts:
         if total + amount <= LIMIT:

@@ -1,4 +1,4 @@
-"""A counter with many parts is exact, and reading it does not get slower with their number."""
+"""Tests for counters with many parts, which must stay exact and fast to read."""
 
 import pytest
 from hypothesis import given
@@ -10,14 +10,14 @@ from coterie.crdt.counter import FEW_PARTS
 from tests.crdt.cluster import make, pull
 
 REPLICAS = 4
-place = st.integers(0, REPLICAS - 1)
+replica_indexes = st.integers(0, REPLICAS - 1)
 steps = st.one_of(
-    st.tuples(st.just("add"), place, st.integers(-3, 5)),
-    st.tuples(st.just("add"), place, st.integers(1, 3)),
-    st.tuples(st.just("merge"), place, place),
-    st.tuples(st.just("merge"), place, place),
-    st.tuples(st.just("reset"), place, place),
-    st.tuples(st.just("restart"), place, place),
+    st.tuples(st.just("add"), replica_indexes, st.integers(-3, 5)),
+    st.tuples(st.just("add"), replica_indexes, st.integers(1, 3)),
+    st.tuples(st.just("merge"), replica_indexes, replica_indexes),
+    st.tuples(st.just("merge"), replica_indexes, replica_indexes),
+    st.tuples(st.just("reset"), replica_indexes, replica_indexes),
+    st.tuples(st.just("restart"), replica_indexes, replica_indexes),
 )
 
 TAKEN_OVER = {
@@ -32,17 +32,17 @@ def write_parts(counter, parts):
     counter._kernel.change(writes, ())
 
 
-class Truth:
-    """Counters, and which changes each of them has seen."""
+class CounterModel:
+    """Counter replicas, and an oracle that tracks which updates each replica has seen."""
 
     def __init__(self):
         self.counters = [PNCounter(f"r{at}.0") for at in range(REPLICAS)]
         self.amounts = []
         self.seen = [set() for _ in range(REPLICAS)]
         self.reset = [set() for _ in range(REPLICAS)]
-        self.boots = [0] * REPLICAS
+        self.restarts = [0] * REPLICAS
 
-    def play(self, what, at, number):
+    def run(self, what, at, number):
         counter = self.counters[at]
         if what == "add":
             (counter.increment if number >= 0 else counter.decrement)(abs(number))
@@ -54,8 +54,8 @@ class Truth:
             counter.reset()
             self.reset[at] |= self.seen[at]
         else:
-            self.boots[at] += 1
-            self.counters[at] = counter.fork(f"r{at}.{self.boots[at]}")
+            self.restarts[at] += 1
+            self.counters[at] = counter.fork(f"r{at}.{self.restarts[at]}")
         assert self.counters[at].value == self.expected(at), (what, at, number)
 
     def merge(self, at, other):
@@ -69,26 +69,27 @@ class Truth:
 
 @pytest.mark.parametrize("few_parts", [0, FEW_PARTS], ids=["cached", "added up"])
 @given(history=st.lists(steps, min_size=10, max_size=60))
-def test_every_change_counts_once(few_parts, history):
+def test_every_update_counts_once(few_parts, history):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "FEW_PARTS", few_parts)
-        truth = Truth()
+        model = CounterModel()
         for step in history:
-            truth.play(*step)
+            model.run(*step)
         for _ in range(2):
             for at in range(REPLICAS):
-                truth.merge(0, at)
-                truth.merge(at, 0)
-        assert {counter.value for counter in truth.counters} == {truth.expected(0)}
+                model.merge(0, at)
+                model.merge(at, 0)
+        assert {counter.value for counter in model.counters} == {model.expected(0)}
 
 
 @pytest.mark.parametrize("others", [0, 3 * FEW_PARTS])
-def test_parts_that_release_0_3_took_over_count_once(others):
+def test_parts_taken_over_by_release_0_3_count_once(others):
     store = make("reader")
     counter = store.open("visits", PNCounter)
     write_parts(counter, {f"other {at}": (1, 0, 0, 0) for at in range(others)} | TAKEN_OVER)
     assert counter.value == others + 12
-    write_parts(counter, {"new": (14, 2, 14, 2)})  # a reset that had not seen the mark
+    # Apply a reset that had not seen the takeover mark.
+    write_parts(counter, {"new": (14, 2, 14, 2)})
     assert counter.value == others + 5
     counter.reset()
     counter.increment(2)
@@ -96,7 +97,7 @@ def test_parts_that_release_0_3_took_over_count_once(others):
 
 
 @pytest.mark.parametrize("kind", [GCounter, PNCounter, BoundedCounter])
-def test_a_read_after_a_merge_looks_only_at_the_parts_that_changed(kind, monkeypatch):
+def test_read_after_merge_visits_only_changed_parts(kind, monkeypatch):
     reader = make("reader")
     for boot in range(100):
         writer = make(f"boot {boot}")
@@ -106,12 +107,12 @@ def test_a_read_after_a_merge_looks_only_at_the_parts_that_changed(kind, monkeyp
     assert counter.value == 200
     writer.open("visits", kind).increment(5)
     pull(writer, reader)
-    looked_at, honest = [], kind._terms
+    visited, real = [], kind._terms
 
     def terms(name, entry):
-        looked_at.append(name)
-        return honest(name, entry)
+        visited.append(name)
+        return real(name, entry)
 
     monkeypatch.setattr(kind, "_terms", staticmethod(terms))
     assert counter.value == 205
-    assert set(looked_at) == {b"boot 99"}
+    assert set(visited) == {b"boot 99"}

@@ -1,8 +1,8 @@
-"""A few bytes cannot ask for much: neither memory, nor work that does not end.
+"""Tests that a small input cannot make the decoder use unbounded memory or time.
 
-What a reader allocates is at most a few hundred times what it was given: the objects of Python, for
-columns that take one byte a write. Without the bound a length in nine bytes could ask for 2**62 of
-anything, and these tests would not end.
+The decoder may allocate a few hundred times the size of its input, which is the overhead of Python
+objects for columns that use one byte per write. Without this bound, a nine-byte length could
+request 2**62 items, and these tests would hang.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgpack
 import pytest
 
 from coterie.crdt import CausalContext, CrdtError, Delta, EWFlag, LWWMap, ORMap, ORSet
-from coterie.crdt.codec import FORMAT, PREFIX_BYTES_MAX
+from coterie.crdt.codec import FORMAT, MAX_PREFIX_BYTES
 from coterie.crdt.context import MAX_COUNTER
 from coterie.crdt.keys import close, encode_key
 from coterie.crdt.store_format import FRAGMENT_EVENTS_MAX, STORE, decode_fragment
@@ -23,19 +23,19 @@ from coterie.crdt.values import DELETED
 
 MANY = 20_000
 BYTES_PER_BYTE = 400
-PREFIX = b"\x01" + b"p" * (PREFIX_BYTES_MAX - 1)
+PREFIX = b"\x01" + b"p" * (MAX_PREFIX_BYTES - 1)
 ALL = [0, 1, MANY - 1]
 
 
 def body(kind: int, *columns: Any, names: Any = ("a",)) -> bytes:
-    """known, live, keys, stamps, payloads, marks; those left out are empty."""
+    """Encode a delta from (known, live, keys, stamps, payloads, marks), padding with []."""
     padded = [*columns, *[[] for _ in range(6 - len(columns))]]
     data: bytes = msgpack.packb([kind, list(names), False, *padded])
     return bytes([FORMAT]) + data
 
 
 def read(data: bytes) -> None:
-    """Whatever reads it: a value or the one error."""
+    """Run both decoders on `data`, ignoring `CrdtError`."""
     for reader in (Delta.from_bytes, decode_fragment):
         try:
             reader(data)
@@ -43,18 +43,18 @@ def read(data: bytes) -> None:
             continue
 
 
-def peak(what: Callable[[], object]) -> int:
-    """The most bytes that were held while it ran."""
+def peak_memory(function: Callable[[], object]) -> int:
+    """Return the peak memory allocated while `function` runs, in bytes."""
     tracemalloc.start()
     try:
-        what()
+        function()
         return tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
 
 
-def spread(step: int = 2) -> list[int]:
-    """Many events of one replica, none next to another."""
+def sparse_dots(step: int = 2) -> list[int]:
+    """Return a flattened context with many non-adjacent dots of one replica."""
     return [number for at in range(MANY) for number in (0, step * at + 1, 0)]
 
 
@@ -67,8 +67,10 @@ LARGE = {
     "writes of one key": body(LWWMap.KIND, ALL, ALL, [PREFIX, [0] * MANY, b""], ONES),
     "keys of a byte": body(LWWMap.KIND, ALL, ALL, [PREFIX, 1, b"x" * MANY], ONES),
     "keys of a byte, without stamps": body(ORSet.KIND, ALL, ALL, [b"", 1, b"\x01" * MANY]),
-    "writes far apart": body(LWWMap.KIND, spread(), spread(), [PREFIX, 1, b"x" * MANY], ONES),
-    "known far apart": body(LWWMap.KIND, spread()),
+    "writes far apart": body(
+        LWWMap.KIND, sparse_dots(), sparse_dots(), [PREFIX, 1, b"x" * MANY], ONES
+    ),
+    "known far apart": body(LWWMap.KIND, sparse_dots()),
     "names": body(LWWMap.KIND, names=map(str, range(MANY))),
     "names that are known": body(
         LWWMap.KIND,
@@ -76,18 +78,22 @@ LARGE = {
         names=map(str, range(MANY)),
     ),
     "marks": body(ORSet.KIND, [], [], [], [], [], [[key, [], []] for key in KEYS]),
-    "marks that know": body(ORSet.KIND, [], [], [], [], [], [[key, [], [0, 1, 0]] for key in KEYS]),
-    "great differences": body(LWWMap.KIND, ALL, ALL, [PREFIX, 1, b"x" * MANY], [2**63] * MANY),
+    "marks with extra contexts": body(
+        ORSet.KIND, [], [], [], [], [], [[key, [], [0, 1, 0]] for key in KEYS]
+    ),
+    "large timestamp differences": body(
+        LWWMap.KIND, ALL, ALL, [PREFIX, 1, b"x" * MANY], [2**63] * MANY
+    ),
     "lists": bytes([FORMAT]) + b"\x91" * MANY,
     "a list of four billion": bytes([FORMAT]) + b"\xdd\xff\xff\xff\xff",
     "a blob of four billion": bytes([FORMAT]) + b"\x99\x07\xc6\xff\xff\xff\xff",
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", LARGE)
-def test_memory_is_bounded_by_what_was_given(name: str) -> None:
+def test_memory_is_bounded_by_input_size(name: str) -> None:
     data = LARGE[name]
-    assert peak(lambda: read(data)) < BYTES_PER_BYTE * len(data) + 100_000
+    assert peak_memory(lambda: read(data)) < BYTES_PER_BYTE * len(data) + 100_000
 
 
 FAR = [0, 1, MAX_COUNTER - 1]
@@ -114,33 +120,33 @@ def leaf(key: bytes) -> list[Any]:
     ],
     ids=range(10),
 )
-def test_a_great_number_is_not_counted_up_to(data: bytes) -> None:
+def test_huge_counts_are_rejected_without_iterating(data: bytes) -> None:
     with pytest.raises(CrdtError):
         Delta.from_bytes(data)
 
 
-def test_a_context_of_all_events_there_can_be_is_one_range() -> None:
+def test_maximal_context_is_stored_as_one_range() -> None:
     delta = Delta.from_bytes(body(ORSet.KIND, FAR, [], [], [], [], [[b"\x01", [], []]]))
     value = ORSet("x")
-    assert peak(lambda: value.merge(delta)) < 100_000
+    assert peak_memory(lambda: value.merge(delta)) < 100_000
     assert value._kernel.known(b"\x01") == CausalContext([("a", 1, MAX_COUNTER)])
     assert value.add(1).fragment().known.covers(CausalContext([("a", 1, MAX_COUNTER)]))
 
 
-def test_nobody_makes_a_store_log_more_than_it_has_memory_for() -> None:
+def test_message_covering_too_many_dots_is_rejected() -> None:
     element = close(encode_key("s")) + bytes([ORSet.KIND]) + b"\x01"
     marks = [[element, [0, 1, FRAGMENT_EVENTS_MAX], []]]
-    with pytest.raises(CrdtError, match="more events"):
+    with pytest.raises(CrdtError, match="too many dots"):
         decode_fragment(body(STORE, [], [], [], [], [], marks))
     many = [[element[:-1] + bytes([at]), [at, 1, 2**18], []] for at in range(1, 9)]
-    with pytest.raises(CrdtError, match="more events"):
+    with pytest.raises(CrdtError, match="too many dots"):
         decode_fragment(body(STORE, [], [], [], [], [], many, names="abcdefghi"))
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("at", range(6))
 @pytest.mark.parametrize("part", [DELETED, msgpack.Timestamp(1), msgpack.ExtType(9, b"x" * 99)])
-def test_extensions_are_no_column(kind: int, at: int, part: Any) -> None:
+def test_msgpack_extensions_are_rejected_as_columns(kind: int, at: int, part: Any) -> None:
     for nested in (part, [part], [[part]]):
         columns: list[Any] = [[] for _ in range(6)]
         columns[at] = nested
@@ -148,7 +154,7 @@ def test_extensions_are_no_column(kind: int, at: int, part: Any) -> None:
             (decode_fragment if kind == STORE else Delta.from_bytes)(body(kind, *columns))
 
 
-def test_values_within_values_have_a_limit() -> None:
+def test_nesting_depth_is_limited() -> None:
     for depth, levels in [(64, True), (65, False), (900, False), (5000, False)]:
         deep = b"\x91" * depth + b"\x01"
         data = body(LWWMap.KIND, [0, 1, 0], [0, 1, 0], leaf(KEY), [1], [["?"]])
@@ -160,8 +166,8 @@ def test_values_within_values_have_a_limit() -> None:
                 Delta.from_bytes(data)
 
 
-def test_a_path_through_many_maps_is_read_shown_and_told_on_in_bounds() -> None:
-    """As deep as a path may be: nothing here may follow it level by level on Python's stack."""
+def test_deeply_nested_path_is_handled_in_bounded_memory() -> None:
+    """Use paths up to the maximum depth, which would overflow the stack of any recursive code."""
     step = close(encode_key("")) + bytes([ORMap.KIND])
     for levels in (60, 300, 3000):
         path = step * levels + close(encode_key("f")) + bytes([EWFlag.KIND])
@@ -169,10 +175,11 @@ def test_a_path_through_many_maps_is_read_shown_and_told_on_in_bounds() -> None:
         try:
             delta = Delta.from_bytes(body(ORMap.KIND, [0, 1, 0], [0, 1, 0], keys))
         except CrdtError:
-            continue  # a limit may well be lower
+            # Rejecting a deep path is acceptable.
+            continue
         value = ORMap("x")
         value.merge(delta)
         assert ORMap.from_bytes(value.to_bytes(), "y") == value
         assert len(value) == 1
         assert "ORMap" in repr(value)
-        assert peak(lambda value=value: len(value.fork("z"))) < BYTES_PER_BYTE * len(path)  # type: ignore[misc]
+        assert peak_memory(lambda value=value: len(value.fork("z"))) < BYTES_PER_BYTE * len(path)  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""The examples in the docstrings of the types do what they say."""
+"""Runs the examples in the docstrings of `coterie.crdt`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MODULES = [f"coterie.crdt.{module.name}" for module in pkgutil.iter_modules(crdt
 
 
 @pytest.mark.parametrize("name", ["crdt", *MODULES])
-def test_the_examples_of_a_module(name: str) -> None:
+def test_module_doctests_pass(name: str) -> None:
     assert doctest.testmod(import_module(name)).failed == 0
 
 
@@ -23,4 +23,4 @@ def test_every_type_has_an_example() -> None:
     finder = doctest.DocTestFinder(recurse=False)
     for kind in TYPES.values():
         (example,) = finder.find(kind)
-        assert example.examples, f"{kind.__name__} shows no example"
+        assert example.examples, f"{kind.__name__} has no example"

@@ -1,4 +1,4 @@
-"""Writes with a time to live end at every replica by its own clock, and leave nothing behind."""
+"""Tests for TTLs: writes expire by each replica's own clock, and leave nothing behind."""
 
 import math
 
@@ -11,7 +11,7 @@ from coterie.crdt.clock import MAX_DRIFT_NS
 from coterie.crdt.expiry import TENTH, TTL_MAX
 from coterie.crdt.store_format import decode_fragment
 from coterie.crdt.values import ENDING
-from tests.crdt.cluster import KEYS, SIZE, Cluster, cuts, keys, leaf_key, replicas
+from tests.crdt.cluster import KEYS, SIZE, Cluster, keys, leaf_key, replicas, steps_with_truncation
 from tests.crdt.examples import at_least
 from tests.crdt.test_interrupts import every_line
 
@@ -19,13 +19,13 @@ SECOND = 10**9
 START = 1_893_456_000 * SECOND
 
 
-class Time:
-    """A time that a test moves, and clocks that differ from it."""
+class FakeTime:
+    """A manually advanced time source that provides skewed clocks."""
 
     def __init__(self):
         self.now = START
 
-    def passes(self, seconds):
+    def advance(self, seconds):
         self.now += round(seconds * SECOND)
 
     def clock(self, ahead=0.0):
@@ -34,17 +34,17 @@ class Time:
 
 @pytest.fixture
 def time():
-    return Time()
+    return FakeTime()
 
 
-def test_an_entry_is_there_for_its_time_and_no_read_shows_it_afterwards(time):
+def test_entry_is_visible_until_its_ttl_passes(time):
     a = LWWMap("a", clock=time.clock())
     a.put("session", {"user": [1]}, ttl=30)
     a["theme"] = "dark"
-    time.passes(29.9)
+    time.advance(29.9)
     assert a.value == {"session": {"user": [1]}, "theme": "dark"}
     assert a["session"] == {"user": [1]}
-    time.passes(0.1)
+    time.advance(0.1)
     assert "session" not in a
     assert a.get("session") is None
     assert list(a.walk()) == list(a.items()) == [("theme", "dark")]
@@ -53,7 +53,7 @@ def test_an_entry_is_there_for_its_time_and_no_read_shows_it_afterwards(time):
         a.delete("session")
 
 
-def test_an_entry_says_when_it_ends(time):
+def test_ends_at_returns_the_expiry_time(time):
     a = LWWMap("a", clock=time.clock())
     a.put("session", 1, ttl=30)
     a["theme"] = "dark"
@@ -61,11 +61,11 @@ def test_an_entry_says_when_it_ends(time):
     assert a.ends_at("theme") is None
     b = a.fork("b")
     a.put("session", 2, ttl=10)
-    b.put("session", 3, ttl=50)  # at the same time
+    b.put("session", 3, ttl=50)  # Concurrent with the write above.
     a.merge(b)
-    lives = 10 if a["session"] == 2 else 50
-    assert a.ends_at("session") - START / SECOND == pytest.approx(lives, abs=0.11)
-    time.passes(51)
+    ttl = 10 if a["session"] == 2 else 50
+    assert a.ends_at("session") - START / SECOND == pytest.approx(ttl, abs=0.11)
+    time.advance(51)
     for absent in ("session", "other"):
         with pytest.raises(KeyError):
             a.ends_at(absent)
@@ -74,13 +74,13 @@ def test_an_entry_says_when_it_ends(time):
         a.ends_at("theme")
 
 
-def test_an_element_and_the_value_of_a_register_end_likewise(time):
+def test_set_elements_and_register_values_expire(time):
     s, r = ORSet("a", clock=time.clock()), LWWRegister("a", clock=time.clock())
     s.add("x", ttl=1)
     s.add("y")
     r.set("on", ttl=1)
     assert (s.value, r.value) == ({"x", "y"}, "on")
-    time.passes(1)
+    time.advance(1)
     assert "x" not in s
     assert (s.value, len(s), r.value) == ({"y"}, 1, None)
     with pytest.raises(KeyError):
@@ -88,22 +88,22 @@ def test_an_element_and_the_value_of_a_register_end_likewise(time):
     assert not Delta.from_bytes(s.discard("x").to_bytes()).fragment().marks
 
 
-def test_the_next_write_decides_when_and_whether_an_entry_ends(time):
+def test_new_write_replaces_the_ttl(time):
     a = LWWMap("a", clock=time.clock())
     for _ in range(5):
         a.update({"prolonged": 1, "kept": 1, "shortened": 1}, ttl=2)
-        time.passes(1.5)
+        time.advance(1.5)
         assert len(a) == 3
     a["kept"] = 2
     a.put("shortened", 2, ttl=0.1)
-    time.passes(0.1)
+    time.advance(0.1)
     assert a.value == {"kept": 2, "prolonged": 1}
-    time.passes(10)
+    time.advance(10)
     assert a.value == {"kept": 2}
 
 
 @pytest.mark.parametrize("ttl", [0, -1, math.nan, math.inf, TTL_MAX + 1, 10**400, "30", True, [1]])
-def test_what_is_no_time_to_live_is_refused_and_changes_nothing(time, ttl):
+def test_invalid_ttl_is_rejected_and_changes_nothing(time, ttl):
     a, s, r = LWWMap("a"), ORSet("a"), LWWRegister("a")
     for write in (
         lambda: a.put("k", 1, ttl=ttl),
@@ -111,101 +111,102 @@ def test_what_is_no_time_to_live_is_refused_and_changes_nothing(time, ttl):
         lambda: s.add("k", ttl=ttl),
         lambda: r.set(1, ttl=ttl),
     ):
-        with pytest.raises((TypeError, ValueError), match="ttl is"):
+        with pytest.raises((TypeError, ValueError), match="ttl must be"):
             write()
     assert (a, s, r) == (LWWMap("b"), ORSet("b"), LWWRegister("b"))
 
 
-def test_of_concurrent_writes_each_ends_at_its_own_time(time):
+def test_concurrent_writes_expire_independently(time):
     a, b = LWWMap("a", clock=time.clock()), LWWMap("b", clock=time.clock())
     a["k"] = "lasting"
-    time.passes(1)
+    time.advance(1)
     b.put("k", "later", ttl=5)
     a.merge(b)
     assert a["k"] == "later"
-    time.passes(5)
+    time.advance(5)
     assert a.value == {"k": "lasting"}
 
 
 @pytest.mark.parametrize("ahead", [-3, 3])
-def test_each_replica_goes_by_its_own_clock_and_passes_on_the_whole_write(time, ahead):
+def test_replica_uses_its_own_clock_and_forwards_the_full_write(time, ahead):
     a, other = LWWMap("a", clock=time.clock()), LWWMap("other", clock=time.clock(ahead))
     a.put("k", 1, ttl=10)
     other.merge(a)
-    time.passes(10 - ahead - 0.1)
+    time.advance(10 - ahead - 0.1)
     assert other.value == {"k": 1}
-    time.passes(0.1)
+    time.advance(0.1)
     assert other.value == {}
     again = LWWMap("again", clock=time.clock(-3))
-    again.merge(other)  # in memory, and not as bytes
+    # Merge the object instead of its bytes, so that the payload keeps its expired type.
+    again.merge(other)
     assert again.value == ({} if ahead < 0 else {"k": 1})
     assert again == other
 
 
-def test_a_slow_clock_follows_others_when_it_gives_an_end(time):
+def test_slow_clock_follows_peers_when_computing_expiry(time):
     slow, there = LWWMap("slow", clock=time.clock(-50)), LWWMap("there", clock=time.clock())
     slow.merge(there.put("k", 1))
     there.merge(slow.put("session", 1, ttl=10))
-    time.passes(9.9)
+    time.advance(9.9)
     assert "session" in there
 
 
-def test_no_clock_makes_others_give_an_end_that_is_more_than_the_drift_too_late(time):
+def test_wrong_clock_delays_expiry_by_at_most_the_drift_limit(time):
     wall = [START + 10**17]
     a = LWWMap("a", clock=HybridClock(lambda: wall[0]))
     a["k"] = 1
-    wall[0] = START  # the clock was set
+    wall[0] = START  # The clock is corrected.
     a.put("session", 1, ttl=1)
     wall[0] += MAX_DRIFT_NS + SECOND
     assert "session" not in a
 
 
-def test_collect_drops_what_has_ended(time):
+def test_collect_drops_expired_writes(time):
     a = LWWMap("a", clock=time.clock())
     a.put("k", "x" * 1000, ttl=1)
     b = a.fork("b")
-    time.passes(1)
+    time.advance(1)
     assert a.residue == 1
     assert a.collect(a.context) == b.collect(a.context) == 1
     assert a == b
     assert len(a.to_bytes()) < 40
 
 
-def test_bytes_go_round_with_the_end(time):
+def test_expiry_time_survives_serialization(time):
     a = ORMap("a", clock=time.clock())
     a.map("m").set("s").add("x", ttl=5)
     a.register("r").set([1, {"b": 2}], ttl=3)
     b = ORMap.from_bytes(a.to_bytes(), "b", clock=time.clock())
     assert b.value == a.value == {"m": {"s": {"x"}}, "r": [1, {"b": 2}]}
-    time.passes(3)
+    time.advance(3)
     assert b.value == {"m": {"s": {"x"}}}
-    time.passes(2)
+    time.advance(2)
     assert (b.value, len(b), list(b)) == ({}, 0, [])
 
 
-def test_a_read_that_is_interrupted_while_it_hides_entries_is_made_good_by_the_next(time):
-    for stop in every_line():
+def test_interrupted_expiry_is_completed_by_the_next_read(time):
+    for injector in every_line():
         a = LWWMap("a", clock=time.clock())
         a.update({"long": 1, "lasting": 1}, ttl=5)
         a.update({"x": 1, "y": 1}, ttl=1)
         a["lasting"] = 2
         assert len(a) == 4
-        time.passes(1.1)
-        stop.during(lambda a=a: len(a))
+        time.advance(1.1)
+        injector.during(lambda a=a: len(a))
         assert (len(a), list(a)) == (2, ["lasting", "long"])
-        time.passes(4)
+        time.advance(4)
         assert (len(a), a.value) == (1, {"lasting": 2})
 
 
-def test_a_write_that_is_interrupted_ends_all_the_same(time):
-    for stop in every_line():
+def test_interrupted_write_still_expires(time):
+    for injector in every_line():
         a = LWWMap("a", clock=time.clock())
         a.put("k", 1, ttl=5)
         len(a)
-        stop.during(lambda a=a: a.put("k", 2, ttl=1))
-        time.passes(1.1)
+        injector.during(lambda a=a: a.put("k", 2, ttl=1))
+        time.advance(1.1)
         assert len(a) == ("k" in a)
-        time.passes(4)
+        time.advance(4)
         assert (len(a), list(a)) == (0, [])
 
 
@@ -216,23 +217,25 @@ def stores(time, *ahead):
     return [Store(f"r{number}", time.clock(each)) for number, each in enumerate(ahead)]
 
 
-def tell(giver, taker, *, all_of=False):
+def send(sender, receiver, *, all_keys=False):
     keys = (
-        giver.take_unsent() if not all_of else dict.fromkeys(giver.hashes.range_keys(b"", None), ())
+        sender.take_unsent()
+        if not all_keys
+        else dict.fromkeys(sender.hashes.range_keys(b"", None), ())
     )
-    for _, data in giver.fragments(keys, 1000):
-        taker.join(decode_fragment(data))
+    for _, data in sender.fragments(keys, 1000):
+        receiver.join(decode_fragment(data))
 
 
-def end(store, *, at_once=True):
-    """What a member does at the end of a write."""
+def expire(store, *, at_once=True):
+    """Hide and drop expired writes, as a member does when its expiry timer fires."""
     store.ends.hide()
     for key in list(store.ended):
         if store.drop_ended(key, at_once=at_once):
             del store.ended[key]
 
 
-def test_nothing_is_left_of_a_million_sessions(time):
+def test_expired_sessions_leave_no_state_behind(time):
     (store,) = stores(time, 0)
     sessions = store.open("sessions", LWWMap)
     for number in range(50):
@@ -240,17 +243,17 @@ def test_nothing_is_left_of_a_million_sessions(time):
         sessions.delete(f"{number} 1")
         store.take_records()
         store.take_unsent()
-        time.passes(1)
+        time.advance(1)
         while store.cut(store.context.copy()):
             pass
-        end(store, at_once=False)
+        expire(store, at_once=False)
     held = (store.entries, store.log, store.ended, store.ends.at)
     assert [len(each) for each in held] == [0] * 4
-    assert len(store.hashes.changed) <= 50  # those that were deleted
-    assert len(store.ends._planned) <= 64
+    assert len(store.hashes.changed) <= 50  # Only the deleted keys remain.
+    assert len(store.ends._expiry_heap) <= 64
 
 
-def test_entries_with_an_end_count_for_the_size_until_they_are_dropped(time):
+def test_expiring_entries_count_toward_size_until_dropped(time):
     (store,) = stores(time, 0)
     m, s, r = store.open("m", LWWMap), store.open("s", ORSet), store.open("r", LWWRegister)
     for write in (lambda ttl: m.put("k", "x" * 1000, ttl), lambda ttl: s.add("x" * 1000, ttl=ttl),
@@ -260,25 +263,25 @@ def test_entries_with_an_end_count_for_the_size_until_they_are_dropped(time):
         assert 1000 < store.hashes.measure() - before < 1100
     m["k"] = 1
     assert 2000 < store.hashes.measure() < 2200
-    time.passes(10)
+    time.advance(10)
     store.ends.hide()
     assert 2000 < store.hashes.measure() < 2200
-    end(store)
+    expire(store)
     assert 0 < store.hashes.measure() < 100
     assert not store.hashes._ending
 
 
-def test_a_clock_that_goes_back_shows_again_what_has_ended(time):
+def test_expired_write_reappears_when_the_clock_moves_back(time):
     (store,) = stores(time, 0)
     s = store.open("s", ORSet)
     s.add("k", ttl=10)
-    time.passes(20)
+    time.advance(20)
     assert (len(s), "k" in s) == (0, False)
     while store.cut(store.context.copy()):
         pass
-    time.passes(-15)
+    time.advance(-15)
     assert ("k" in s, len(s), store.ends.hidden) == (True, 1, {})
-    time.passes(5)
+    time.advance(5)
     assert len(s) == 0
     assert store.drop_ended(leaf_key("k"), at_once=True, certain=store.clock.wall() - 1) is False
     assert store.drop_ended(leaf_key("k"), at_once=True, doubted=store.context) is False
@@ -286,12 +289,12 @@ def test_a_clock_that_goes_back_shows_again_what_has_ended(time):
     assert not store.entries
 
 
-def test_the_record_on_disk_goes_too(time):
+def test_dropping_expired_write_deletes_its_record(time):
     (store,) = stores(time, 0)
     store.open("s", ORSet).add("k", ttl=1)
     records = dict(store.take_records())
-    time.passes(1)
-    end(store)
+    time.advance(1)
+    expire(store)
     changed = dict(store.take_records())
     assert changed[b"k" + leaf_key("k")] is None
     again = Store("again", time.clock())
@@ -299,44 +302,46 @@ def test_the_record_on_disk_goes_too(time):
     assert (list(again.types()), len(again.open("s", ORSet))) == ([], 0)
 
 
-def test_hashes_count_only_what_lasts_so_that_clocks_make_no_difference(time):
+def test_digest_excludes_expiring_writes(time):
     one, two = stores(time, 0, 30)
     one.open("s", ORSet).add("k", ttl=20)
     one.open("m", LWWMap)["k"] = 1
-    tell(one, two)
-    end(two)
+    send(one, two)
+    expire(two)
     assert ("k" in one.open("s", ORSet), "k" in two.open("s", ORSet)) == (True, False)
     assert one.digest() == two.digest()
     hashes = [store.hashes.range_hashes(b"", [b""], 9) for store in (one, two)]
-    assert hashes[0] != hashes[1], "a newcomer lacks it"
+    assert hashes[0] != hashes[1], (
+        "range hashes must include expiring writes, which a newcomer needs"
+    )
 
 
-def test_a_member_whose_clock_is_ahead_passes_on_what_has_ended_there(time):
+def test_member_with_fast_clock_forwards_locally_expired_writes(time):
     one, fast, last = stores(time, 0, 3600, 0)
     one.open("s", ORSet).add("k", ttl=20)
-    tell(one, fast)
-    end(fast, at_once=False)
+    send(one, fast)
+    expire(fast, at_once=False)
     assert "k" not in fast.open("s", ORSet)
-    tell(fast, last, all_of=True)
+    send(fast, last, all_keys=True)
     assert "k" in last.open("s", ORSet)
 
 
-class Ending(Cluster):
-    """Stores whose clocks differ, and writes that end."""
+class ExpiringCluster(Cluster):
+    """A cluster with skewed clocks and expiring writes."""
 
     def __init__(self):
         super().__init__()
-        self.time = Time()
+        self.time = FakeTime()
         self.stores = stores(self.time, *(7 * number - 7 for number in range(SIZE)))
         self.sets = [store.open("s", ORSet) for store in self.stores]
 
-    def write_for(self, i, key, ttl):
-        self._happens(i, key)
+    def write_with_ttl(self, i, key, ttl):
+        self._record_replaced(i, key)
         self.sets[i].add(key, ttl=ttl)
         assert key in self.sets[i]
 
     def wait(self, seconds):
-        self.time.passes(seconds)
+        self.time.advance(seconds)
         for store, there in zip(self.stores, self.sets, strict=True):
             for key in KEYS:
                 live = [write[3] for write in store.entries.get(leaf_key(key), ())]
@@ -345,33 +350,35 @@ class Ending(Cluster):
                 assert (key in there) is shown
             assert len(there) == len(list(there)) == sum(key in there for key in KEYS)
 
-    def end(self, i, at_once):
-        end(self.stores[i], at_once=at_once)
+    def expire(self, i, at_once):
+        expire(self.stores[i], at_once=at_once)
 
 
-ending = st.one_of(
-    cuts,
-    st.tuples(st.just("write_for"), replicas, keys, st.sampled_from([0.1, 5, 20])),
-    st.tuples(st.just("write_for"), replicas, keys, st.sampled_from([0.1, 5, 20])),
+steps_with_expiry = st.one_of(
+    steps_with_truncation,
+    st.tuples(st.just("write_with_ttl"), replicas, keys, st.sampled_from([0.1, 5, 20])),
+    st.tuples(st.just("write_with_ttl"), replicas, keys, st.sampled_from([0.1, 5, 20])),
     st.tuples(st.just("wait"), st.sampled_from([0.1, 5, 20])),
-    st.tuples(st.just("end"), replicas, st.booleans()),
+    st.tuples(st.just("expire"), replicas, st.booleans()),
 )
 
 
-def ends_everywhere(history):
-    """When all has ended, every store has exactly the live writes that have no end."""
-    cluster = Ending().play(history)
+def assert_converges_after_expiry(history):
+    """Assert that after all TTLs pass, every store has exactly the live writes without a TTL."""
+    cluster = ExpiringCluster().run(history)
     cluster.settle()
     cluster.wait(100)
     for number in range(SIZE):
-        cluster.end(number, at_once=True)
+        cluster.expire(number, at_once=True)
     cluster.settle()
     cluster.verify()
     assert all(not store.ends.at and not store.ended for store in cluster.stores)
 
 
 @at_least(36)
-@given(st.lists(ending, min_size=20, max_size=80))
-@example([("write_for", 0, "k0", 5), ("write", 1, "k0"), ("push", 0, 1, 1), ("end", 1, True)])
-def test_stores_whose_clocks_differ_end_in_the_same_state(history):
-    ends_everywhere(history)
+@given(st.lists(steps_with_expiry, min_size=20, max_size=80))
+@example(
+    [("write_with_ttl", 0, "k0", 5), ("write", 1, "k0"), ("push", 0, 1, 1), ("expire", 1, True)]
+)
+def test_stores_with_skewed_clocks_converge(history):
+    assert_converges_after_expiry(history)

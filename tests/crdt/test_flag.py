@@ -1,11 +1,11 @@
-"""Enabling wins over a concurrent disabling, and a disabling takes what it has seen."""
+"""Tests for `EWFlag`: an enable wins over a concurrent disable."""
 
 from __future__ import annotations
 
 from coterie.crdt import CausalContext, Delta, EWFlag
 
 
-def test_it_is_disabled_at_first_and_can_be_set_and_taken_back() -> None:
+def test_flag_starts_disabled_and_can_be_toggled() -> None:
     a = EWFlag("a")
     assert (a.value, bool(a), repr(a)) == (False, False, "EWFlag(False)")
     a.enable()
@@ -15,7 +15,7 @@ def test_it_is_disabled_at_first_and_can_be_set_and_taken_back() -> None:
     assert a.value is False
 
 
-def test_enabling_survives_a_concurrent_disabling() -> None:
+def test_enable_survives_concurrent_disable() -> None:
     a = EWFlag("a")
     a.enable()
     b = a.fork("b")
@@ -29,7 +29,7 @@ def test_enabling_survives_a_concurrent_disabling() -> None:
     assert a.value is True
 
 
-def test_a_disabling_takes_all_that_it_has_seen() -> None:
+def test_disable_removes_all_observed_enables() -> None:
     a, b = EWFlag("a"), EWFlag("b")
     a.enable()
     b.enable()
@@ -38,7 +38,7 @@ def test_a_disabling_takes_all_that_it_has_seen() -> None:
     assert a.value is b.value is False
 
 
-def test_a_disabling_that_overtakes_the_enabling_buries_it() -> None:
+def test_disable_arriving_early_cancels_late_enables() -> None:
     a, b = EWFlag("a"), EWFlag("b")
     first, second, off = a.enable(), a.enable(), a.disable()
     for delta in (off, second, first):
@@ -47,13 +47,13 @@ def test_a_disabling_that_overtakes_the_enabling_buries_it() -> None:
     assert b == a
 
 
-def test_to_disable_what_is_not_enabled_is_no_change() -> None:
+def test_disabling_a_disabled_flag_is_a_no_op() -> None:
     a = EWFlag("a")
     assert not a.fork("b").merge(a.disable())
     assert a == EWFlag("b")
 
 
-def test_it_leaves_only_the_context() -> None:
+def test_disabled_flag_retains_only_its_context() -> None:
     a = EWFlag("a")
     for _ in range(100):
         a.enable()

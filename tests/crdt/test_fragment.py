@@ -1,4 +1,4 @@
-"""The join of fragments has the effect of joining them one by one, in any order."""
+"""Tests for `join_fragments`, which must equal merging the fragments in any order."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ steps = st.lists(
         st.tuples(st.just("write"), st.sampled_from(REPLICAS), st.sampled_from(KEYS)),
         st.tuples(st.just("write"), st.sampled_from(REPLICAS), st.sampled_from(KEYS)),
         st.tuples(st.just("remove"), st.sampled_from(REPLICAS), st.sampled_from(KEYS)),
-        st.tuples(st.just("tell"), st.sampled_from(REPLICAS), st.integers(0, 7)),
-        st.tuples(st.just("hear"), st.sampled_from(REPLICAS), st.integers(0, 63)),
+        st.tuples(st.just("send"), st.sampled_from(REPLICAS), st.integers(0, 7)),
+        st.tuples(st.just("receive"), st.sampled_from(REPLICAS), st.integers(0, 63)),
     ),
     max_size=20,
 )
@@ -34,62 +34,62 @@ def make(name: str) -> Kernel:
     return Kernel(name, HybridClock(lambda: 1000), ORSet)
 
 
-def leaf(kernel: Kernel, key: bytes, slots: CausalContext) -> tuple[dict[bytes, Any], Mark]:
+def leaf(kernel: Kernel, key: bytes, covered: CausalContext) -> tuple[dict[bytes, Any], Mark]:
     entry = kernel.entries.get(key, ())
     ahead = CausalContext(kernel.known(key).beyond(kernel.context))
-    mark = Mark(tuple(slots.beyond(dots(entry))), ahead)
+    mark = Mark(tuple(covered.beyond(dots(entry))), ahead)
     return ({key: entry} if entry else {}), mark
 
 
-class Talk:
-    """Kernels that tell each other of some keys, as stores and deltas do; and all that was said."""
+class Exchange:
+    """Kernels that exchange fragments as stores and deltas do, and a list of all fragments sent."""
 
     def __init__(self) -> None:
         self.kernels = {name: make(name) for name in REPLICAS}
-        self.about: dict[tuple[str, int], bytes] = {}
-        self.said: list[Fragment] = []
+        self.key_by_dot: dict[tuple[str, int], bytes] = {}
+        self.sent: list[Fragment] = []
 
-    def play(self, history: list[Step]) -> list[Fragment]:
+    def run(self, history: list[Step]) -> list[Fragment]:
         for name, *arguments in history:
             getattr(self, name)(*arguments)
-        return self.said
+        return self.sent
 
     def write(self, name: str, key: bytes) -> None:
-        self._happened(name, key, self.kernels[name].write(key, name)[1])
+        self._record_update(name, key, self.kernels[name].write(key, name)[1])
 
     def remove(self, name: str, key: bytes) -> None:
         marks = self.kernels[name].change([], [key]).marks
-        self._happened(name, key, marks[key].slots[0][1])
+        self._record_update(name, key, marks[key].covered[0][1])
 
-    def _happened(self, name: str, key: bytes, counter: int) -> None:
-        self.about[name, counter] = key
-        self._say(name, [key], CausalContext([(name, counter, counter)]))
+    def _record_update(self, name: str, key: bytes, counter: int) -> None:
+        self.key_by_dot[name, counter] = key
+        self._send_keys(name, [key], CausalContext([(name, counter, counter)]))
 
-    def tell(self, name: str, which: int) -> None:
-        """Of some keys, with all their events that are known here."""
+    def send(self, name: str, which: int) -> None:
+        """Send the keys selected by the bit mask `which`, covering all their known dots."""
         keys = [key for at, key in enumerate(KEYS) if which >> at & 1]
-        self._say(name, keys, self.kernels[name].context)
+        self._send_keys(name, keys, self.kernels[name].context)
 
-    def _say(self, name: str, keys: list[bytes], events: CausalContext) -> None:
+    def _send_keys(self, name: str, keys: list[bytes], events: CausalContext) -> None:
         kernel, entries, marks = self.kernels[name], dict[bytes, Any](), dict[bytes, Mark]()
         for key in keys:
-            slots = CausalContext(
+            covered = CausalContext(
                 (replica, counter, counter)
-                for (replica, counter), about in self.about.items()
-                if about == key and (replica, counter) in events
+                for (replica, counter), dot_key in self.key_by_dot.items()
+                if dot_key == key and (replica, counter) in events
             )
-            entry, mark = leaf(kernel, key, slots)
+            entry, mark = leaf(kernel, key, covered)
             entries |= entry
             if mark != Mark() or not entry:
                 marks[key] = mark
-        self.said.append(Fragment(entries, kernel.context.copy(), marks))
+        self.sent.append(Fragment(entries, kernel.context.copy(), marks))
 
-    def hear(self, name: str, which: int) -> None:
-        if self.said:
-            self.kernels[name].join(self.said[which % len(self.said)])
+    def receive(self, name: str, which: int) -> None:
+        if self.sent:
+            self.kernels[name].join(self.sent[which % len(self.sent)])
 
 
-def said(fragment: Fragment) -> bytes:
+def to_bytes(fragment: Fragment) -> bytes:
     return encode(ORSet.KIND, fragment)
 
 
@@ -101,65 +101,65 @@ def state_after(fragments: list[Fragment], start: list[Fragment]) -> Fragment:
     return kernel.state()
 
 
-def joins_in_any_order(fragments: list[Fragment], random: Random) -> None:
-    """Commutative, associative, idempotent: any tree of joins over any order gives one fragment."""
-    whole = said(join_fragments(fragments))
+def assert_join_is_order_independent(fragments: list[Fragment], random: Random) -> None:
+    """Assert that the join is commutative, associative and idempotent, using a random join tree."""
+    expected = to_bytes(join_fragments(fragments))
     pieces = [*fragments, *random.sample(fragments, len(fragments) // 2)]
     random.shuffle(pieces)
     while len(pieces) > 1:
         taken = [pieces.pop(random.randrange(len(pieces))) for _ in range(2)]
         pieces.append(join_fragments(taken))
-    assert [said(join_fragments([piece])) for piece in pieces] == [whole] * len(pieces)
+    assert [to_bytes(join_fragments([piece])) for piece in pieces] == [expected] * len(pieces)
 
 
 @given(steps, st.integers(0, 2**32))
-def test_any_tree_of_joins_gives_the_same_fragment(history: list[Step], seed: int) -> None:
-    fragments = Talk().play(history)
+def test_any_join_tree_yields_the_same_fragment(history: list[Step], seed: int) -> None:
+    fragments = Exchange().run(history)
     if fragments:
-        joins_in_any_order(fragments, Random(seed))
+        assert_join_is_order_independent(fragments, Random(seed))
 
 
 @given(steps, st.lists(st.integers(0, 63), max_size=4), st.integers(0, 63), st.integers(0, 63))
-def test_as_one_they_say_what_they_say_one_by_one(
+def test_joined_fragment_equals_sequential_merge(
     history: list[Step], before: list[int], low: int, high: int
 ) -> None:
-    """Also at a replica that has joined some of them before."""
-    fragments = Talk().play(history)
+    """Include replicas that have already merged some of the fragments."""
+    fragments = Exchange().run(history)
     start = [fragments[at % len(fragments)] for at in before if fragments]
     some = fragments[low % (len(fragments) + 1) : high % (len(fragments) + 1) + 1]
     assert state_after([join_fragments(some)], start) == state_after(some, start)
 
 
 @given(steps)
-def test_leaves_are_all_keys_that_are_spoken_of(history: list[Step]) -> None:
-    for fragment in Talk().play(history):
+def test_leaves_yields_keys_of_entries_and_key_contexts(history: list[Step]) -> None:
+    for fragment in Exchange().run(history):
         leaves = list(fragment.leaves())
         assert [key for key, _, _ in leaves] == list({**fragment.entries, **fragment.marks})
         closed = CausalContext(span for _, spans in fragment.events() for span in spans)
         for key, entry, mark in leaves:
             assert entry == fragment.entries.get(key, ())
             assert closed.covers(dots(entry))
-            assert closed.covers(CausalContext(mark.slots))
+            assert closed.covers(CausalContext(mark.covered))
 
 
-def test_nothing_joined_is_nothing() -> None:
+def test_join_without_leaves_is_empty() -> None:
     assert join_fragments([]) == Fragment({}, CausalContext())
     assert join_fragments([Fragment({}, CausalContext([("a", 1, 3)]))]) == Fragment({})
 
 
-def test_what_only_one_of_them_knows_goes_beyond_for_its_keys_alone() -> None:
-    """Two keys are written and one is removed; the author of the writes has not seen that."""
+def test_join_of_removal_and_unrelated_write_preserves_both() -> None:
+    """Write two keys, and remove one on a replica whose removal the writer has not seen."""
     a, b = make("a"), make("b")
-    one = Talk()
-    one.kernels = {"a": a, "b": b}
-    one.write("b", KEYS[0])
-    one.write("b", KEYS[1])
-    one.hear("a", 0)
-    one.remove("a", KEYS[0])
-    joined = join_fragments([one.said[2], one.said[1]])
+    exchange = Exchange()
+    exchange.kernels = {"a": a, "b": b}
+    exchange.write("b", KEYS[0])
+    exchange.write("b", KEYS[1])
+    exchange.receive("a", 0)
+    exchange.remove("a", KEYS[0])
+    joined = join_fragments([exchange.sent[2], exchange.sent[1]])
     assert joined.entries == {KEYS[1]: ((0, "b", 2, "b"),)}
     assert joined.known == CausalContext([("a", 1, 1), ("b", 1, 2)])
     reader = make("x")
     reader.join(joined)
-    reader.join(one.said[0])
+    reader.join(exchange.sent[0])
     assert reader.entries == {KEYS[1]: ((0, "b", 2, "b"),)}

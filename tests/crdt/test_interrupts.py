@@ -1,8 +1,8 @@
-"""Every change is whole or has not happened, whichever line of it raises.
+"""Tests that every change is atomic, no matter which line raises an exception.
 
-A tracer raises an exception at one line of the package after the other, as Ctrl-C can. After each
-one the value is checked, saved and loaded, and told to another replica. All of it goes through
-public calls.
+A trace function raises an exception at each line of the package in turn, as Ctrl-C could. After
+each interruption, the value is checked, saved and reloaded, and replicated. The tests drive the
+code through its public API only.
 """
 
 from __future__ import annotations
@@ -36,73 +36,75 @@ from coterie.crdt import (
 )
 from coterie.crdt.store_format import decode_fragment
 from tests.crdt.cluster import make, pull
-from tests.crdt.disk import Disk, loaded
+from tests.crdt.disk import Disk, load_store
 from tests.crdt.examples import SCALE
 from tests.crdt.messages import message
 
-HERE = str(Path(crdt.__file__).resolve().parent)
+PACKAGE_DIR = str(Path(crdt.__file__).resolve().parent)
 
 
-class Stopped(BaseException):
-    """Raised at some line; not an `Exception`, as KeyboardInterrupt is not."""
+class InjectedError(BaseException):
+    """The injected exception. Like KeyboardInterrupt, it is not an `Exception`."""
 
 
-OFTEN = SCALE
-"""How often a change is stopped at one line, if it comes there so often: once, and ten times in
-`make long`."""
+MAX_STOPS_PER_LINE = SCALE
+"""Maximum number of interruptions per source line: 1 by default, and 10 in `make long`."""
 
 
-class Stop:
-    """Raises `Stopped` at the next line that runs in the package after so many, unless the change
-    was stopped there often enough. With `again`, also so many lines later, when the first exception
-    is being dealt with.
+class FaultInjector:
+    """A trace function that raises `InjectedError` after `after` lines of the package have run.
+
+    Lines that have been interrupted often enough are skipped. If `second_after` is nonzero, a
+    second exception is raised that many lines later, while the first is being handled.
     """
 
-    def __init__(self, after: int, stopped: Counter[tuple[CodeType, int]], again: int = 0) -> None:
+    def __init__(
+        self, after: int, stopped: Counter[tuple[CodeType, int]], second_after: int = 0
+    ) -> None:
         self.after = after
         self.stopped = stopped
-        self.again = again
+        self.second_after = second_after
         self.passed = 0
         self.at = 0
-        """Which line it was; 0 when the change came to its end."""
+        """The number of lines run when the interruption came, or 0 if the change completed."""
 
     def __call__(self, frame: FrameType, event: str, _: Any) -> Any:
-        if event == "call" and not frame.f_code.co_filename.startswith(HERE):
+        if event == "call" and not frame.f_code.co_filename.startswith(PACKAGE_DIR):
             return None
         if event == "line":
             self.passed += 1
-            place = frame.f_code, frame.f_lineno
+            location = frame.f_code, frame.f_lineno
             if not self.at:
-                if self.passed > self.after and self.stopped[place] < OFTEN:
-                    self.stopped[place] += 1
+                if self.passed > self.after and self.stopped[location] < MAX_STOPS_PER_LINE:
+                    self.stopped[location] += 1
                     self.at = self.passed
                     self.stop()
-            elif self.again and self.passed == self.at + self.again:
+            elif self.second_after and self.passed == self.at + self.second_after:
                 self.stop()
         return self
 
     def stop(self) -> None:
-        """The line is reached."""
-        raise Stopped
+        """Interrupt the traced code."""
+        raise InjectedError
 
     def during(self, change: Callable[[], object]) -> bool:
-        """Make a change; whether it was stopped."""
+        """Run `change` under this tracer, and return whether it was interrupted."""
         before = sys.gettrace()
         sys.settrace(self)
         try:
             change()
-        except Stopped:
+        except InjectedError:
             return True
         finally:
             sys.settrace(before)
         return False
 
 
-def every_line(again: int = 0, kind: type[Any] = Stop) -> Iterator[Any]:
-    """Stops at the first line, the second, and so on, until the change comes to its end."""
+def every_line(second_after: int = 0, kind: type[Any] = FaultInjector) -> Iterator[Any]:
+    """Yield tracers that interrupt at successive lines, until the change runs to completion."""
     after, stopped = 0, Counter[tuple[CodeType, int]]()
     while True:
-        last = kind(after, stopped, again)
+        last = kind(after, stopped, second_after)
         yield last
         if not last.at:
             return
@@ -112,7 +114,7 @@ def every_line(again: int = 0, kind: type[Any] = Stop) -> Iterator[Any]:
 Prepare = Callable[[Any], object]
 
 CASES: dict[str, tuple[type[Any], Prepare, Prepare]] = {
-    "increment a": (GCounter, lambda v: v.increment(), lambda v: v.increment(2)),
+    "increment gcounter": (GCounter, lambda v: v.increment(), lambda v: v.increment(2)),
     "increment": (PNCounter, lambda v: v.increment(), lambda v: v.increment(2)),
     "reset": (PNCounter, lambda v: v.increment(3), lambda v: v.reset()),
     "transfer": (BoundedCounter, lambda v: v.increment(3), lambda v: v.transfer(2, "b")),
@@ -120,11 +122,11 @@ CASES: dict[str, tuple[type[Any], Prepare, Prepare]] = {
     "set": (LWWRegister, lambda v: v.set(1), lambda v: v.set(2)),
     "set one of several": (MVRegister, lambda v: v.set(1), lambda v: v.set(2)),
     "add": (ORSet, lambda v: v.add(1), lambda v: v.add(2)),
-    "add for a time": (ORSet, lambda v: v.add(1, ttl=30), lambda v: v.add(2, ttl=20)),
+    "add with ttl": (ORSet, lambda v: v.add(1, ttl=30), lambda v: v.add(2, ttl=20)),
     "remove": (ORSet, lambda v: v.add(1), lambda v: v.remove(1)),
     "clear": (ORSet, lambda v: [v.add(n) for n in range(3)], lambda v: v.clear()),
     "put": (LWWMap, lambda v: v.put("a", 1), lambda v: v.put("a", 2)),
-    "put for a time": (LWWMap, lambda v: v.put("a", 1), lambda v: v.put("a", 2, ttl=30)),
+    "put with ttl": (LWWMap, lambda v: v.put("a", 1), lambda v: v.put("a", 2, ttl=30)),
     "update": (LWWMap, lambda v: v.put("a", 1), lambda v: v.update({"a": 2, "b": 3})),
     "delete a map": (
         ORMap,
@@ -139,8 +141,8 @@ CASES: dict[str, tuple[type[Any], Prepare, Prepare]] = {
 }
 
 
-TWICE = [("increment", 3), ("clear", 3)]
-"""Cases in which also what an exception leads to is stopped, so many lines later."""
+DOUBLE_FAULT_CASES = [("increment", 3), ("clear", 3)]
+"""Cases whose exception handling is interrupted too, after the given number of lines."""
 
 
 def clock() -> HybridClock:
@@ -151,21 +153,23 @@ def shown(value: Any) -> Any:
     return value.value, getattr(value, "rights", None)
 
 
-@pytest.mark.parametrize(("case", "again"), [*((case, 0) for case in CASES), *TWICE])
-def test_a_change_of_a_value_is_whole_or_has_not_happened(case: str, again: int) -> None:
+@pytest.mark.parametrize(
+    ("case", "second_after"), [*((case, 0) for case in CASES), *DOUBLE_FAULT_CASES]
+)
+def test_interrupted_update_of_standalone_value_is_atomic(case: str, second_after: int) -> None:
     kind, prepare, change = CASES[case]
     allowed, seen = [], []
-    for stop in every_line(again):
+    for injector in every_line(second_after):
         value, other = kind("a", clock=clock()), kind("b", clock=clock())
         prepare(value)
         allowed = [shown(value)]
-        stop.during(lambda value=value: change(value))
+        injector.during(lambda value=value: change(value))
         seen.append(shown(value))
         value._kernel.check()
         other.merge(value)
         assert other.value == value.value
         assert kind.from_bytes(value.to_bytes(), "c") == value == other
-        later(value, change)
+        repeat_change(value, change)
         value._kernel.check()
         other.merge(value)
         assert other == value
@@ -173,28 +177,30 @@ def test_a_change_of_a_value_is_whole_or_has_not_happened(case: str, again: int)
     assert all(each in (seen[0], seen[-1]) for each in seen)
 
 
-def later(value: Any, change: Prepare) -> None:
-    """The same change once more; what is gone cannot be removed again."""
+def repeat_change(value: Any, change: Prepare) -> None:
+    """Repeat `change`, ignoring the error from removing something that is already gone."""
     with suppress(KeyError, CrdtError):
         change(value)
 
 
 def verify(store: Store, disk: Disk) -> None:
-    """A store is in order: it can be loaded from its records, and tells another one everything."""
+    """Assert that `store` is consistent, reloads from its records, and replicates completely."""
     store.check()
     disk.save(store)
-    reborn = loaded(disk.read(len(disk.transactions)), "reborn")
-    assert (reborn.digest(), reborn.context) == (store.digest(), store.context)
-    told = make("told")
-    pull(store, told)
-    assert (told.digest(), told.log) == (store.digest(), store.log)
+    restarted = load_store(disk.read(len(disk.transactions)), "reborn")
+    assert (restarted.digest(), restarted.context) == (store.digest(), store.context)
+    peer = make("peer")
+    pull(store, peer)
+    assert (peer.digest(), peer.log) == (store.digest(), store.log)
 
 
-@pytest.mark.parametrize(("case", "again"), [*((case, 0) for case in CASES), *TWICE])
-def test_a_change_in_a_store_is_whole_or_has_not_happened(case: str, again: int) -> None:
+@pytest.mark.parametrize(
+    ("case", "second_after"), [*((case, 0) for case in CASES), *DOUBLE_FAULT_CASES]
+)
+def test_interrupted_update_in_store_is_atomic(case: str, second_after: int) -> None:
     kind, prepare, change = CASES[case]
     seen = []
-    for stop in every_line(again):
+    for injector in every_line(second_after):
         store, disk = make("a"), Disk()
         value = store.open("v", kind)
         prepare(value)
@@ -204,9 +210,9 @@ def test_a_change_in_a_store_is_whole_or_has_not_happened(case: str, again: int)
         changed: list[bytes] = []
         store.on_change = changed.append
         before = shown(value)
-        stop.during(lambda value=value: change(value))
+        injector.during(lambda value=value: change(value))
         seen.append(shown(value))
-        assert again or bool(changed) is (seen[-1] != before)
+        assert second_after or bool(changed) is (seen[-1] != before)
         unsent = [span for spans in store.take_unsent().values() for span in spans]
         assert CausalContext(unsent) == CausalContext(store.context.beyond(pushed))
         store.open("later", EWFlag).enable()
@@ -215,53 +221,53 @@ def test_a_change_in_a_store_is_whole_or_has_not_happened(case: str, again: int)
     assert all(each in (before, seen[-1]) for each in seen)
 
 
-def news(store: Store, seen: CausalContext) -> Any:
+def missing_fragment(store: Store, seen: CausalContext) -> Any:
     return decode_fragment(message(store, store.missing(seen).keys))
 
 
-@pytest.mark.parametrize("again", [0, 3])
-def test_a_join_is_whole_or_has_not_happened(again: int) -> None:
-    giver = make("giver")
-    elements = giver.open("s", ORSet)
+@pytest.mark.parametrize("second_after", [0, 3])
+def test_interrupted_join_is_atomic(second_after: int) -> None:
+    sender = make("giver")
+    elements = sender.open("s", ORSet)
     for number in range(3):
         elements.add(number)
-    first, seen = news(giver, CausalContext()), giver.context.copy()
+    first, seen = missing_fragment(sender, CausalContext()), sender.context.copy()
     elements.remove(0)
     elements.add(3)
-    giver.open("n", PNCounter).increment()
-    second, states = news(giver, seen), []
-    for stop in every_line(again):
-        taker, disk = make("taker"), Disk()
-        taker.join(first)
-        taker.open("s", ORSet).add("mine")
-        disk.save(taker)
-        before = taker.digest()
-        stop.during(lambda taker=taker: taker.join(second))
-        states.append(taker.digest())
-        taker.open("later", EWFlag).enable()
-        verify(taker, disk)
-        taker.join(second)
-        taker.check()
-        assert taker.open("s", ORSet).value == {1, 2, 3, "mine"}
+    sender.open("n", PNCounter).increment()
+    second, states = missing_fragment(sender, seen), []
+    for injector in every_line(second_after):
+        receiver, disk = make("taker"), Disk()
+        receiver.join(first)
+        receiver.open("s", ORSet).add("mine")
+        disk.save(receiver)
+        before = receiver.digest()
+        injector.during(lambda receiver=receiver: receiver.join(second))
+        states.append(receiver.digest())
+        receiver.open("later", EWFlag).enable()
+        verify(receiver, disk)
+        receiver.join(second)
+        receiver.check()
+        assert receiver.open("s", ORSet).value == {1, 2, 3, "mine"}
     assert states[0] == before != states[-1]
     assert set(states) == {before, states[-1]}
 
 
-@pytest.mark.parametrize("again", [0, 3])
+@pytest.mark.parametrize("second_after", [0, 3])
 @pytest.mark.parametrize("empty", [True, False])
-def test_a_merge_of_whole_states_is_whole_or_has_not_happened(empty: bool, again: int) -> None:
+def test_interrupted_full_state_merge_is_atomic(empty: bool, second_after: int) -> None:
     a, states = ORMap("a", clock=clock()), []
     a.set("s").add(1)
     old = a.fork("old")
     a.delete("s")
     a.counter("c").increment(5)
-    for stop in every_line(again):
+    for injector in every_line(second_after):
         b = ORMap("b", clock=clock())
         if not empty:
             b.merge(old)
             b.flag("f").enable()
         before = b.value
-        stop.during(lambda b=b: b.merge(a))
+        injector.during(lambda b=b: b.merge(a))
         b._kernel.check()
         states.append(b.value)
         assert ORMap.from_bytes(b.to_bytes(), "c") == b
@@ -274,34 +280,36 @@ def test_a_merge_of_whole_states_is_whole_or_has_not_happened(empty: bool, again
     assert all(state in (before, states[-1]) for state in states)
 
 
-def test_a_load_is_whole_or_has_not_happened() -> None:
+def test_interrupted_load_is_atomic() -> None:
     store, disk = make("a"), Disk()
     store.open("s", ORSet).add(1)
     store.open("s", ORSet).add(2)
     store.open("s", ORSet).remove(1)
     disk.save(store)
-    for stop in every_line():
+    for injector in every_line():
         fresh = make("fresh")
-        stop.during(lambda fresh=fresh: fresh.load(disk.read(1)))
+        injector.during(lambda fresh=fresh: fresh.load(disk.read(1)))
         fresh.check()
         assert fresh.digest() in (make("b").digest(), store.digest())
         pull(fresh, make("other"))
 
 
-def test_records_that_were_not_handed_over_come_again() -> None:
-    for stop in every_line():
+def test_interrupted_take_records_returns_the_records_next_time() -> None:
+    for injector in every_line():
         store, disk = make("a"), Disk()
         store.open("s", ORSet).add(1)
-        stop.during(lambda store=store, disk=disk: disk.transactions.append(store.take_records()))
+        injector.during(
+            lambda store=store, disk=disk: disk.transactions.append(store.take_records())
+        )
         if not disk.transactions:
             verify(store, disk)
 
 
-# Calls that come in the middle of a change, as from a signal handler or a finaliser.
+# Re-entrant calls in the middle of a change, as from a signal handler or a finalizer.
 
 
-class Interruption(Stop):
-    """Makes a call at a line, in place of raising."""
+class CallInjector(FaultInjector):
+    """A tracer that calls a function instead of raising."""
 
     call: Callable[[], object]
 
@@ -309,8 +317,8 @@ class Interruption(Stop):
         self.call()
 
 
-MORE: dict[str, Prepare] = {
-    "increment a": lambda v: v.increment(5),
+REENTRANT_CHANGES: dict[str, Prepare] = {
+    "increment gcounter": lambda v: v.increment(5),
     "increment": lambda v: v.increment(5),
     "reset": lambda v: v.increment(5),
     "transfer": lambda v: v.increment(5),
@@ -323,11 +331,11 @@ MORE: dict[str, Prepare] = {
     "delete a map": lambda v: (v.map("m").set("s").add("new"), v.counter("c").increment()),
     "increment within a map": lambda v: v.map("m").counter("c").increment(5),
 }
-"""Changes that interrupt the `CASES` of these names."""
+"""The re-entrant changes that interrupt the `CASES` with the same names."""
 
 
 def outcome(case: str, *changes: Prepare) -> Any:
-    """What a value shows after its preparation and these changes."""
+    """Return what a reader sees after the case's preparation and `changes`."""
     kind, prepare, _ = CASES[case]
     value = kind("a", clock=clock())
     for change in (prepare, *changes):
@@ -336,16 +344,16 @@ def outcome(case: str, *changes: Prepare) -> Any:
 
 
 @pytest.mark.parametrize("stored", [False, True])
-@pytest.mark.parametrize("case", MORE)
-def test_a_change_that_interrupts_another_is_made_before_or_after_it(
+@pytest.mark.parametrize("case", REENTRANT_CHANGES)
+def test_reentrant_update_runs_before_or_after_the_interrupted_update(
     case: str, stored: bool
 ) -> None:
     kind, prepare, change = CASES[case]
-    more = MORE[case]
+    more = REENTRANT_CHANGES[case]
     readable = [outcome(case), outcome(case, change)]
     allowed = [outcome(case, more, change), outcome(case, change, more)]
     seen = []
-    for interruption in every_line(kind=Interruption):
+    for injector in every_line(kind=CallInjector):
         store, other = make("a"), PNCounter("other")
         value = store.open("v", kind) if stored else kind("a", clock=clock())
         prepare(value)
@@ -355,11 +363,11 @@ def test_a_change_that_interrupts_another_is_made_before_or_after_it(
             more(value)
             other.increment()
 
-        interruption.call = interrupt
-        interruption.during(lambda value=value: change(value))
-        if interruption.at:
+        injector.call = interrupt
+        injector.during(lambda value=value: change(value))
+        if injector.at:
             seen.append(shown(value))
-            assert (seen[-1] in allowed, other.value) == (True, 1), interruption.at
+            assert (seen[-1] in allowed, other.value) == (True, 1), injector.at
         value._kernel.check()
         assert kind.from_bytes(value.to_bytes(), "b").value == value.value
         if stored:
@@ -368,9 +376,9 @@ def test_a_change_that_interrupts_another_is_made_before_or_after_it(
 
 
 @pytest.mark.parametrize("stored", [False, True])
-def test_a_read_that_a_change_interrupts_shows_what_was_before_or_after_it(stored: bool) -> None:
+def test_read_interrupted_by_update_sees_the_old_or_new_state(stored: bool) -> None:
     seen = []
-    for interruption in every_line(kind=Interruption):
+    for injector in every_line(kind=CallInjector):
         elements = make("a").open("s", ORSet) if stored else ORSet("a")
         for number in range(9):
             elements.add(number)
@@ -383,14 +391,14 @@ def test_a_read_that_a_change_interrupts_shows_what_was_before_or_after_it(store
             elements.discard(1)
             assert len(elements) == 8
 
-        interruption.call = interrupt
-        interruption.during(lambda elements=elements: seen.append(len(list(elements))))
-        assert len(elements) == len(elements.value) == (8 if interruption.at else 10)
+        injector.call = interrupt
+        injector.during(lambda elements=elements: seen.append(len(list(elements))))
+        assert len(elements) == len(elements.value) == (8 if injector.at else 10)
     assert {*seen} == {8, 10}
 
 
-def test_a_change_that_interrupts_a_batch_is_not_lost() -> None:
-    for interruption in every_line(kind=Interruption):
+def test_reentrant_update_during_batch_is_not_lost() -> None:
+    for injector in every_line(kind=CallInjector):
         store = make("a")
         count, elements, entries = (
             store.open("n", PNCounter),
@@ -415,14 +423,14 @@ def test_a_change_that_interrupts_a_batch_is_not_lost() -> None:
             elements.add("new")
             entries["c"] = len(entries)
 
-        interruption.call = interrupt
-        interruption.during(change)
-        if interruption.at:
-            assert (count.value, elements.value, len(entries)) == (6, {"new"}, 3), interruption.at
+        injector.call = interrupt
+        injector.during(change)
+        if injector.at:
+            assert (count.value, elements.value, len(entries)) == (6, {"new"}, 3), injector.at
         verify(store, Disk())
 
 
-def is_refused(change: Callable[[], object]) -> bool:
+def is_rejected(change: Callable[[], object]) -> bool:
     try:
         change()
     except CrdtError as error:
@@ -430,31 +438,33 @@ def is_refused(change: Callable[[], object]) -> bool:
     return False
 
 
-def test_in_the_middle_of_a_change_what_could_be_refused_is_refused(
+def test_reentrant_update_that_needs_its_result_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told, seen = list[Any](), list[list[bool]]()
-    monkeypatch.setattr(sys, "unraisablehook", lambda error: told.append(type(error.exc_value)))
-    for interruption in every_line(kind=Interruption):
-        stock, refused = BoundedCounter("a"), list[bool]()
+    errors, seen = list[Any](), list[list[bool]]()
+    monkeypatch.setattr(sys, "unraisablehook", lambda error: errors.append(type(error.exc_value)))
+    for injector in every_line(kind=CallInjector):
+        stock, rejected = BoundedCounter("a"), list[bool]()
         stock.increment(3)
-        told.clear()
+        errors.clear()
 
-        def interrupt(stock: Any = stock, refused: Any = refused) -> None:
-            refused += [
-                is_refused(lambda: stock.decrement(2)),
-                is_refused(lambda: stock.transfer(1, "b")),
+        def interrupt(stock: Any = stock, rejected: Any = rejected) -> None:
+            rejected += [
+                is_rejected(lambda: stock.decrement(2)),
+                is_rejected(lambda: stock.transfer(1, "b")),
             ]
             with suppress(ValueError):
-                stock.increment(-1)  # if it is put off, nobody waits for its error
-                told.append(None)
+                # If the call is deferred, its error goes to `sys.unraisablehook` instead of the
+                # caller.
+                stock.increment(-1)
+                errors.append(None)
 
-        interruption.call = interrupt
-        interruption.during(lambda stock=stock: stock.increment(4))
-        if interruption.at:
-            assert told == ([None, ValueError] if refused[0] else [])
-            assert (stock.value, stock.rights) == ((7, 7) if refused[0] else (5, 4))
-            seen.append(refused)
+        injector.call = interrupt
+        injector.during(lambda stock=stock: stock.increment(4))
+        if injector.at:
+            assert errors == ([None, ValueError] if rejected[0] else [])
+            assert (stock.value, stock.rights) == ((7, 7) if rejected[0] else (5, 4))
+            seen.append(rejected)
     assert seen[0] == [False, False]
     assert [True, True] in seen
 
@@ -462,10 +472,10 @@ def test_in_the_middle_of_a_change_what_could_be_refused_is_refused(
 # Threads.
 
 
-def test_threads_that_change_one_value_lose_nothing() -> None:
+def test_concurrent_threads_lose_no_updates() -> None:
     counter, bounded, elements = PNCounter("a"), BoundedCounter("a"), ORSet("a")
     entries, other, deltas = LWWMap("a"), PNCounter("b"), list[Any]()
-    heard = [other.increment() for _ in range(300)]
+    remote_deltas = [other.increment() for _ in range(300)]
 
     def work(name: int) -> None:
         for number in range(300):
@@ -476,7 +486,7 @@ def test_threads_that_change_one_value_lose_nothing() -> None:
             elements.discard((name, number - 1))
             entries.update({f"{name} {number}": 1, f"{name}": number})
             if name == 0:
-                counter.merge(heard[number])
+                counter.merge(remote_deltas[number])
 
     usual = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)

@@ -1,4 +1,4 @@
-"""The one join, on the tiny scenarios that it was made for."""
+"""Minimal scenarios for each rule of the kernel's join."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ def make(name: str) -> Kernel:
     return Kernel(name, HybridClock(lambda: 1000), ORSet)
 
 
-def told(kernel: Kernel, key: bytes, event: tuple[Any, ...]) -> Fragment:
-    """What is to be said of an event that just happened."""
+def fragment_of(kernel: Kernel, key: bytes, event: tuple[Any, ...]) -> Fragment:
+    """Return the fragment for a local update that has just been made."""
     entry, counter = event[:2]
     marks = {} if entry else {key: Mark(((kernel.replica, counter, counter),))}
     return Fragment({key: entry} if entry else {}, kernel.known(key), marks)
 
 
-def removed(kernel: Kernel, key: bytes) -> tuple[Any, ...]:
-    """Take away what lives under a key; the event."""
+def remove(kernel: Kernel, key: bytes) -> tuple[Any, ...]:
+    """Remove the live writes of `key`, and return the update's entry and counter."""
     marks = kernel.change([], [key]).marks
     (((_, counter, _),), _) = marks[key]
     return (), counter
 
 
 def ahead(kernel: Kernel) -> dict[bytes, CausalContext]:
-    """What is known of keys that the context has not caught up with."""
+    """Return the parts of the extra contexts that the main context does not cover yet."""
     return {key: extra.ahead_of(kernel.context) for key, extra in kernel.extra.items()}
 
 
@@ -44,16 +44,16 @@ def live(kernel: Kernel, key: bytes = KEY) -> list[Dot]:
     return sorted((replica, counter) for _, replica, counter, _ in kernel.entries.get(key, ()))
 
 
-def test_a_dot_that_both_have_lives() -> None:
+def test_write_present_on_both_sides_survives() -> None:
     a, b = make("a"), make("b")
-    fragment = told(a, KEY, a.write(KEY, 1))
+    fragment = fragment_of(a, KEY, a.write(KEY, 1))
     assert b.join(fragment)
     assert not b.join(fragment)
     assert live(b) == [("a", 1)]
     assert b.entries[KEY] == ((0, "a", 1, 1),)
 
 
-def test_a_dot_that_the_other_has_not_seen_lives() -> None:
+def test_write_unseen_by_the_other_side_survives() -> None:
     a, b = make("a"), make("b")
     a.write(KEY, 1)
     b.write(KEY, 2)
@@ -61,18 +61,18 @@ def test_a_dot_that_the_other_has_not_seen_lives() -> None:
     assert live(a) == [("a", 1), ("b", 1)]
 
 
-def test_a_dot_that_the_other_has_seen_and_dropped_is_gone() -> None:
+def test_write_removed_by_the_other_side_is_dropped() -> None:
     a, b = make("a"), make("b")
     a.write(KEY, 1)
     b.join(a.state())
-    removed(b, KEY)
+    remove(b, KEY)
     a.join(b.state())
     assert live(a) == []
     assert not a.extra
     assert a.context == CausalContext([("a", 1, 1), ("b", 1, 1)])
 
 
-def test_the_greatest_write_comes_first_whatever_came_first() -> None:
+def test_concurrent_writes_are_sorted_regardless_of_arrival_order() -> None:
     kernels = [make(name) for name in "abc"]
     for kernel, stamp in zip(kernels, [5, 9, 9], strict=True):
         kernel.write(KEY, kernel.replica, stamp)
@@ -82,35 +82,36 @@ def test_the_greatest_write_comes_first_whatever_came_first() -> None:
         assert [payload for *_, payload in kernel.entries[KEY]] == ["c", "b", "a"]
 
 
-def test_a_removal_that_comes_first_buries_what_comes_late() -> None:
+def test_early_removal_cancels_late_write() -> None:
     a, b = make("a"), make("b")
-    born = told(a, KEY, a.write(KEY, 1))
-    gone = told(a, KEY, removed(a, KEY))
+    write_fragment = fragment_of(a, KEY, a.write(KEY, 1))
+    gone = fragment_of(a, KEY, remove(a, KEY))
     assert b.join(gone)
     assert ahead(b) == {KEY: CausalContext([("a", 1, 1)])}
-    assert ("a", 1) not in b.context  # it may have had other effects: not before it came
-    assert b.join(born)
+    # The dot may have had other effects, so it stays out of the context until it arrives.
+    assert ("a", 1) not in b.context
+    assert b.join(write_fragment)
     assert live(b) == []
     assert not b.extra
     assert b.state() == a.state()
 
 
-def test_a_write_that_comes_first_buries_what_it_replaced() -> None:
+def test_early_overwrite_cancels_the_write_it_replaced() -> None:
     a, b = make("a"), make("b")
-    first = told(a, KEY, a.write(KEY, 1))
-    second = told(a, KEY, a.write(KEY, 2))
+    first = fragment_of(a, KEY, a.write(KEY, 1))
+    second = fragment_of(a, KEY, a.write(KEY, 2))
     b.join(second)
     assert b.join(first)
     assert live(b) == [("a", 2)]
     assert b.state() == a.state()
 
 
-def test_a_message_speaks_for_its_own_keys_only() -> None:
+def test_fragment_affects_only_its_own_keys() -> None:
     a, b = make("a"), make("b")
     a.write(KEY, 1)
     a.write(OTHER, 2)
     b.join(a.state())
-    removed(a, OTHER)
+    remove(a, OTHER)
     b.join(Fragment({KEY: a.entries[KEY]}, a.context.copy()))
     assert list(b.keys()) == [KEY, OTHER]
     assert b.known(KEY) == a.context
@@ -120,9 +121,9 @@ def test_a_message_speaks_for_its_own_keys_only() -> None:
     assert not b.extra
 
 
-def test_a_dot_ahead_of_its_event_is_remembered_for_its_key() -> None:
+def test_dots_ahead_of_the_context_are_kept_per_key() -> None:
     a, b = make("a"), make("b")
-    first = told(a, OTHER, a.write(OTHER, 1))
+    first = fragment_of(a, OTHER, a.write(OTHER, 1))
     a.write(KEY, 2)
     a.write(KEY, 3)
     b.join(Fragment({KEY: a.entries[KEY]}, a.context.copy()))
@@ -137,7 +138,7 @@ def test_a_dot_ahead_of_its_event_is_remembered_for_its_key() -> None:
     assert not b.extra
 
 
-def test_what_goes_beyond_the_context_counts_for_its_key_alone() -> None:
+def test_per_key_context_applies_only_to_its_key() -> None:
     a, b = make("a"), make("b")
     a.write(KEY, 1)
     a.write(OTHER, 2)
@@ -149,27 +150,27 @@ def test_what_goes_beyond_the_context_counts_for_its_key_alone() -> None:
     assert b.state().marks == {KEY: Mark(beyond=CausalContext([("c", 3, 3)]))}
 
 
-def test_a_whole_state_speaks_for_the_keys_that_it_does_not_name() -> None:
-    for knows_something in (True, False):
+def test_full_state_removes_keys_that_it_omits() -> None:
+    for has_other_key in (True, False):
         a, b = make("a"), make("b")
         a.write(KEY, 1)
-        if knows_something:
+        if has_other_key:
             b.write(OTHER, 1)
         b.join(a.state())
-        removed(a, KEY)
+        remove(a, KEY)
         b.join(a.state())
         assert live(b) == []
-        assert live(b, OTHER) == [("b", 1)] * knows_something
+        assert live(b, OTHER) == [("b", 1)] * has_other_key
 
 
-def test_a_state_can_be_joined_while_it_is_one_s_own() -> None:
+def test_joining_own_state_is_a_no_op() -> None:
     a = make("a")
     a.write(KEY, 1)
     assert not a.join(a.state())
     assert live(a) == [("a", 1)]
 
 
-def test_a_join_of_a_state_does_not_tie_two_kernels_together() -> None:
+def test_joined_kernels_do_not_share_mutable_state() -> None:
     a, b = make("a"), make("b")
     a.write(KEY, 1)
     b.join(a.state())
@@ -179,15 +180,15 @@ def test_a_join_of_a_state_does_not_tie_two_kernels_together() -> None:
 
 
 def known(delta: Delta) -> CausalContext:
-    """What a delta says that its author had seen, for its key."""
+    """Return the context that a single-key delta carries for its key."""
     ((_, _, mark),) = delta.fragment().leaves()
     context = delta.fragment().known.copy()
     context.merge(mark.beyond)
     return context
 
 
-def test_a_delta_tells_what_was_seen_when_it_was_made() -> None:
-    """And nothing of later events, even when its fragment is built after them."""
+def test_delta_carries_the_context_at_its_creation() -> None:
+    """Build the fragments only after later updates, which must not leak into them."""
     a, b = ORSet("a"), ORSet("b")
     a.merge(b.add("x"))
     changes = [a.add("y"), a.add("x")]
@@ -202,18 +203,19 @@ def test_a_delta_tells_what_was_seen_when_it_was_made() -> None:
     ]
 
 
-def test_a_delta_tells_what_was_known_of_its_key_ahead() -> None:
+def test_delta_carries_the_extra_context_of_its_key() -> None:
     a, b = ORSet("a"), ORSet("b")
     b.add("x")
     b.add("y")
     b.add("x")
-    a.merge(b.add("x"))  # so of "x" all is known, and of "y" that nothing was heard
+    # Now "a" knows the full history of "x", but has received nothing about "y".
+    a.merge(b.add("x"))
     assert known(a.add("y")) == CausalContext([("a", 1, 1), ("b", 4, 4)])
     assert known(a.add("x")) == CausalContext([("a", 1, 2), ("b", 1, 4)])
     assert known(a.remove("x")) == CausalContext([("a", 1, 3), ("b", 1, 4)])
 
 
-def test_keys_and_counts_by_prefix() -> None:
+def test_keys_and_count_filter_by_prefix() -> None:
     a = make("a")
     for key in [b"a", b"ab", b"b", b"a\xff", b"\xff", b"\xff\xff"]:
         a.write(key, 1)
@@ -222,7 +224,7 @@ def test_keys_and_counts_by_prefix() -> None:
         assert a.count(prefix) == len(list(a.keys(prefix)))
 
 
-def test_a_section_is_a_state_of_its_own() -> None:
+def test_section_exports_as_a_full_state() -> None:
     a = make("a")
     a.write(b"one/x", 1)
     a.write(b"two/y", 2)
@@ -234,21 +236,21 @@ def test_a_section_is_a_state_of_its_own() -> None:
     assert list(b.keys()) == [b"x"]
 
 
-def test_a_replica_that_is_read_again_goes_on_counting() -> None:
-    """A dot that is given twice loses one of the two writes, somewhere."""
+def test_deserialized_replica_continues_its_dot_counter() -> None:
+    """Reusing a dot would make some replica lose one of the two writes."""
     a = ORSet("a")
     for element in "xyz":
         a.add(element)
     a.clear()
-    again = ORSet.from_bytes(a.to_bytes(), "a")
-    again.add("new")
-    a.merge(again)
+    reloaded = ORSet.from_bytes(a.to_bytes(), "a")
+    reloaded.add("new")
+    a.merge(reloaded)
     assert a.value == {"new"}
-    assert again.fork("a").context.last("a") == 7
+    assert reloaded.fork("a").context.last("a") == 7
 
 
-def test_a_delete_that_saw_one_of_two_concurrent_writes_leaves_the_other() -> None:
-    """Whoever drops the loser at the merge has nothing left when the winner is deleted."""
+def test_deleting_the_winner_reveals_the_concurrent_write() -> None:
+    """Fail if a merge discards the losing write, which would leave nothing after the delete."""
     early, late = ORMap("a", clock=HybridClock(lambda: 1)), ORMap("b", clock=HybridClock(lambda: 2))
     early.register("k").set("early")
     late.register("k").set("late")
@@ -261,7 +263,7 @@ def test_a_delete_that_saw_one_of_two_concurrent_writes_leaves_the_other() -> No
         assert reader.value == {"k": "early"}
 
 
-def test_no_event_beyond_the_greatest_counter() -> None:
+def test_update_beyond_max_counter_is_rejected() -> None:
     a = make("a")
     a.context.add_span("a", 1, MAX_COUNTER - 1)
     a.write(KEY, 1)
@@ -269,11 +271,11 @@ def test_no_event_beyond_the_greatest_counter() -> None:
         a.write(KEY, 2)
     assert a.entries[KEY] == ((0, "a", MAX_COUNTER, 1),)
     with pytest.raises(OutOfRange):
-        removed(a, KEY)
+        remove(a, KEY)
     assert live(a) == [("a", MAX_COUNTER)]
 
 
-def test_what_is_deleted_and_known_to_all_can_be_dropped() -> None:
+def test_collect_drops_only_stable_tombstones() -> None:
     a = LWWMap("a", clock=HybridClock(lambda: 1000))
     a.update({"k": 1, "l": 2, "m": 3})
     a.delete("k")
@@ -286,7 +288,7 @@ def test_what_is_deleted_and_known_to_all_can_be_dropped() -> None:
     a._kernel.check()
 
 
-def test_check_notices_broken_invariants() -> None:
+def test_check_detects_broken_invariants() -> None:
     unseen, empty, twice, order, extra = (make("a") for _ in range(5))
     unseen.entries[KEY] = ((0, "b", 1, None),)
     empty.entries[KEY] = ()

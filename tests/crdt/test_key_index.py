@@ -1,4 +1,4 @@
-"""The lazy order must show what sorting everything anew, each time, would show."""
+"""Tests for the lazy key index, which must always agree with sorting all keys from scratch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import key_index as order
-from coterie.crdt.key_index import REBUILD, SORTED_AT_ONCE, WALKED_AT_ONCE, KeyOrder
+from coterie.crdt.key_index import REBUILD_RATIO, SORTED_AT_ONCE, WALK_PAGE_KEYS, KeyOrder
 from tests.crdt.examples import at_least
 
 Step = tuple[Any, ...]
@@ -32,64 +32,64 @@ steps = st.one_of(
 
 
 def slashes(key: bytes) -> Iterator[tuple[int, int, int]]:
-    """Names on the way to a key, each ended by a slash."""
+    """Yield the steps of a path whose names are terminated by slashes."""
     start = 0
     while (end := key.find(b"/", start)) >= 0:
         yield start, end, end + 1
         start = end + 1
 
 
-class Watched(Collection[bytes]):
-    """All keys, with a count of the passes over them."""
+class CountingKeys(Collection[bytes]):
+    """A collection of all keys that counts how often it is iterated."""
 
-    def __init__(self, naive: Naive) -> None:
-        self._naive = naive
+    def __init__(self, model: Model) -> None:
+        self._model = model
 
     def __contains__(self, key: object) -> bool:
-        return key in self._naive.held
+        return key in self._model.visibility
 
     def __len__(self) -> int:
-        return len(self._naive.held)
+        return len(self._model.visibility)
 
     def __iter__(self) -> Iterator[bytes]:
-        self._naive.asked += 1
-        return iter([*self._naive.held])
+        self._model.full_scans += 1
+        return iter([*self._model.visibility])
 
 
-class Naive:
-    """Keys, each visible or not, and the index under test, which is notified of every change."""
+class Model:
+    """A model of visible and hidden keys, which notifies the index under test of every change."""
 
     def __init__(self) -> None:
-        self.held: dict[bytes, bool] = {}
-        self.asked = 0
-        self.order = KeyOrder(self._is_shown, self._everything, slashes)
+        self.visibility: dict[bytes, bool] = {}
+        self.full_scans = 0
+        self.order = KeyOrder(self._is_shown, self._all_keys, slashes)
 
     def _is_shown(self, key: bytes) -> bool:
-        return self.held.get(key, False)
+        return self.visibility.get(key, False)
 
-    def _everything(self) -> Collection[bytes]:
-        return Watched(self)
+    def _all_keys(self) -> Collection[bytes]:
+        return CountingKeys(self)
 
     def shown(self) -> list[bytes]:
-        return sorted(key for key, shown in self.held.items() if shown)
+        return sorted(key for key, shown in self.visibility.items() if shown)
 
     def show(self, key: bytes) -> None:
-        self.held[key] = True
+        self.visibility[key] = True
         self.order.note(key)
 
     def hide(self, key: bytes) -> None:
-        self.held[key] = False
+        self.visibility[key] = False
         self.order.note(key)
 
     def drop(self, key: bytes) -> None:
-        self.held.pop(key, None)
+        self.visibility.pop(key, None)
         self.order.note(key)
 
     def touch(self, key: bytes) -> None:
         self.order.note(key)
 
     def replace(self) -> None:
-        self.held = {key + b"a": not shown for key, shown in self.held.items()}
+        self.visibility = {key + b"a": not shown for key, shown in self.visibility.items()}
         self.order.forget()
 
     def count(self, prefix: bytes) -> None:
@@ -97,7 +97,7 @@ class Naive:
         assert self.order.count(prefix) == expected
 
     def names(self, prefix: bytes) -> None:
-        """Where a name begins one was ended before, or the key does."""
+        """Check the name count, which is defined only if `prefix` ends at a step boundary."""
         if not prefix or prefix.endswith(b"/"):
             expected = {
                 key[:end] for key in self.shown() for start, end, _ in slashes(key)
@@ -122,110 +122,113 @@ class Naive:
         assert self.order.first(low, prefix) == expected
 
 
-def agrees_with_sorting(history: list[Step]) -> None:
-    naive = Naive()
+def assert_matches_model(history: list[Step]) -> None:
+    model = Model()
     for name, *arguments in history:
-        getattr(naive, name)(*arguments)
-    naive.range(b"", None)
-    naive.count(b"")
+        getattr(model, name)(*arguments)
+    model.range(b"", None)
+    model.count(b"")
 
 
 @at_least(40)
 @given(st.lists(steps, max_size=60))
-def test_it_shows_what_sorting_would_show(history: list[Step]) -> None:
-    with patch.multiple(order, SORTED_AT_ONCE=2, WALKED_AT_ONCE=2):
-        agrees_with_sorting(history)
+def test_index_matches_sorted_keys(history: list[Step]) -> None:
+    with patch.multiple(order, SORTED_AT_ONCE=2, WALK_PAGE_KEYS=2):
+        assert_matches_model(history)
 
 
-def test_much_is_sorted_before_the_read() -> None:
-    naive = Naive()
+def test_advance_sorts_keys_ahead_of_the_read() -> None:
+    model = Model()
     for number in range(5 * SORTED_AT_ONCE):
-        naive.show(b"%d" % (number * 7919 % (5 * SORTED_AT_ONCE)))
+        model.show(b"%d" % (number * 7919 % (5 * SORTED_AT_ONCE)))
     steps = 0
-    while naive.order.advance():
+    while model.order.advance():
         steps += 1
-        for number in range(5):  # what changes meanwhile is sorted too
-            naive.hide(b"%d" % (steps * 5 + number))
-            naive.show(b"new %d" % (steps * 5 + number))
+        # Keys that change between slices must be sorted too.
+        for number in range(5):
+            model.hide(b"%d" % (steps * 5 + number))
+            model.show(b"new %d" % (steps * 5 + number))
     assert steps == 5
-    naive.range(b"", None)
-    naive.names(b"")
-    assert naive.asked == 1
+    model.range(b"", None)
+    model.names(b"")
+    assert model.full_scans == 1
     for number in range(2 * SORTED_AT_ONCE):
-        naive.show(b"later %d" % number)
-    assert naive.order.advance()
-    assert not naive.order.advance()
-    naive.range(b"", None)
-    naive.names(b"")
-    assert naive.asked == 1
+        model.show(b"later %d" % number)
+    assert model.order.advance()
+    assert not model.order.advance()
+    model.range(b"", None)
+    model.names(b"")
+    assert model.full_scans == 1
 
 
 @pytest.mark.parametrize("steps", [1, 9])
-def test_a_read_in_between_sorts_the_rest(steps: int) -> None:
-    naive = Naive()
+def test_read_between_slices_sorts_the_remaining_keys(steps: int) -> None:
+    model = Model()
     for number in range(10 * SORTED_AT_ONCE):
-        naive.show(b"%d" % number)
+        model.show(b"%d" % number)
     for _ in range(steps):
-        assert naive.order.advance()
-    naive.range(b"", None)
-    naive.names(b"")
+        assert model.order.advance()
+    model.range(b"", None)
+    model.names(b"")
 
 
-def test_a_walk_goes_on_behind_the_last_key_whatever_is_written_meanwhile() -> None:
-    naive = Naive()
-    for number in range(3 * WALKED_AT_ONCE):
-        naive.show(b"%04d" % number)
+def test_walk_resumes_after_the_last_key_despite_writes() -> None:
+    model = Model()
+    for number in range(3 * WALK_PAGE_KEYS):
+        model.show(b"%04d" % number)
     walked = []
-    for key in naive.order.walk(b"", None):
+    for key in model.order.walk(b"", None):
         walked.append(key)
-        naive.drop(key)
-        naive.show(b"0000 behind")
-    assert walked == [b"%04d" % number for number in range(3 * WALKED_AT_ONCE)]
+        model.drop(key)
+        model.show(b"0000 behind")
+    assert walked == [b"%04d" % number for number in range(3 * WALK_PAGE_KEYS)]
 
 
-def test_nobody_asks_and_nothing_is_sorted() -> None:
-    naive = Naive()
+def test_keys_are_not_sorted_before_the_first_read() -> None:
+    model = Model()
     for number in range(1000):
-        naive.show(b"%d" % number)
-    assert naive.asked == 0
-    naive.count(b"1")
-    assert naive.asked == 1
+        model.show(b"%d" % number)
+    assert model.full_scans == 0
+    model.count(b"1")
+    assert model.full_scans == 1
 
 
-@pytest.mark.parametrize("changes", [1, 1000 // REBUILD, 1000 // REBUILD + 1, 999])
-def test_few_changes_find_their_places_and_many_are_sorted_anew(changes: int) -> None:
-    naive = Naive()
+@pytest.mark.parametrize("changes", [1, 1000 // REBUILD_RATIO, 1000 // REBUILD_RATIO + 1, 999])
+def test_few_changes_are_inserted_and_many_trigger_a_rebuild(changes: int) -> None:
+    model = Model()
     for number in range(1000):
-        naive.show(b"%03d" % number)
-    naive.names(b"")
-    naive.count(b"")
+        model.show(b"%03d" % number)
+    model.names(b"")
+    model.count(b"")
     for number in range(changes):
-        naive.hide(b"%03d" % (number * 7 % 1000))
-        naive.show(b"new/%03d" % number)
-        naive.hide(b"new/%03d" % number)
-    naive.range(b"", None)
-    naive.names(b"")
-    naive.count(b"new")
-    assert naive.asked == (1 if 2 * changes * REBUILD <= 1000 + changes else 2)
+        model.hide(b"%03d" % (number * 7 % 1000))
+        model.show(b"new/%03d" % number)
+        model.hide(b"new/%03d" % number)
+    model.range(b"", None)
+    model.names(b"")
+    model.count(b"new")
+    assert model.full_scans == (1 if 2 * changes * REBUILD_RATIO <= 1000 + changes else 2)
 
 
-def test_a_range_in_use_does_not_notice_what_is_written_meanwhile() -> None:
-    naive = Naive()
+def test_open_range_iterator_is_unaffected_by_writes() -> None:
+    model = Model()
     for key in [b"a", b"b", b"c"]:
-        naive.show(key)
-    keys = naive.order.range(b"a", b"c")
-    naive.drop(b"b")
+        model.show(key)
+    keys = model.order.range(b"a", b"c")
+    model.drop(b"b")
     assert list(keys) == [b"a", b"b"]
-    naive.range(b"a", b"c")
+    model.range(b"a", b"c")
 
 
-@pytest.mark.parametrize(("size", "most", "ranges"), [(48, 4096, 21), (48, 10, 10), (2000, 9, 1)])
-def test_bounds_divide_all_keys_into_equal_ranges(size: int, most: int, ranges: int) -> None:
-    naive = Naive()
+@pytest.mark.parametrize(
+    ("size", "max_ranges", "ranges"), [(48, 4096, 21), (48, 10, 10), (2000, 9, 1)]
+)
+def test_bounds_divide_all_keys_into_equal_ranges(size: int, max_ranges: int, ranges: int) -> None:
+    model = Model()
     for number in range(1000):
-        naive.show(b"%04d" % number)
-    bounds = [b"", *naive.order.bounds(size, most), None]
-    counts = [len([*naive.order.range(*ends)]) for ends in pairwise(bounds)]
+        model.show(b"%04d" % number)
+    bounds = [b"", *model.order.bounds(size, max_ranges), None]
+    counts = [len([*model.order.range(*ends)]) for ends in pairwise(bounds)]
     assert len(counts) == ranges
     assert sum(counts) == 1000
-    assert set(counts[:-1]) <= {max(size, -(-1000 // most))}
+    assert set(counts[:-1]) <= {max(size, -(-1000 // max_ranges))}

@@ -1,4 +1,4 @@
-"""The order of keys is the order of their bytes, alone and inside a path."""
+"""Tests for the order-preserving key encoding, both standalone and as a path component."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ keys = st.one_of(text, blobs, st.text(max_size=8), st.binary(max_size=8))
 
 
 @given(keys, keys)
-def test_bytes_keep_the_order_of_keys(one: str | bytes, two: str | bytes) -> None:
+def test_encoding_preserves_key_order(one: str | bytes, two: str | bytes) -> None:
     def order(key: str | bytes) -> tuple[bool, Any]:
         return isinstance(key, bytes), [*map(ord, key)] if isinstance(key, str) else key
 
@@ -36,31 +36,31 @@ def test_bytes_keep_the_order_of_keys(one: str | bytes, two: str | bytes) -> Non
 
 
 @given(keys)
-def test_keys_go_round(key: str | bytes) -> None:
+def test_keys_round_trip(key: str | bytes) -> None:
     assert decode_key(encode_key(key)) == key
 
 
 @given(blobs, blobs.map(lambda rest: b"\x07" + rest))
-def test_paths_come_apart_as_they_were_put_together(component: bytes, rest: bytes) -> None:
+def test_path_components_round_trip(component: bytes, rest: bytes) -> None:
     closed = close(component)
     assert split(closed + rest) == (component, len(closed))
     assert split(rest + closed, len(rest)) == (component, len(rest + closed))
 
 
 @given(text, text.filter(bool))
-def test_no_component_begins_as_another_one(one: str, more: str) -> None:
-    """Or what belongs to `a` and what belongs to `a\\0` would be one section."""
+def test_no_component_is_a_prefix_of_another(one: str, more: str) -> None:
+    """Keep the keys under `a` and under `a\\0` in separate sections."""
     assert not close(encode_key(one + more)).startswith(close(encode_key(one)))
 
 
 @given(blobs, blobs)
-def test_after_prefix_bounds_exactly_what_starts_with_it(prefix: bytes, key: bytes) -> None:
+def test_after_prefix_bounds_exactly_the_keys_with_the_prefix(prefix: bytes, key: bytes) -> None:
     stop = after_prefix(prefix)
     assert key.startswith(prefix) is (prefix <= key and (stop is None or key < stop))
 
 
 @given(st.binary(max_size=12))
-def test_any_bytes_are_a_key_or_the_one_error(data: bytes) -> None:
+def test_arbitrary_key_bytes_decode_or_raise_crdt_error(data: bytes) -> None:
     try:
         key = decode_key(data)
     except CrdtError:
@@ -69,7 +69,7 @@ def test_any_bytes_are_a_key_or_the_one_error(data: bytes) -> None:
 
 
 @given(st.binary(max_size=12))
-def test_any_bytes_are_a_path_or_the_one_error(data: bytes) -> None:
+def test_arbitrary_path_bytes_split_or_raise_crdt_error(data: bytes) -> None:
     try:
         component, end = split(data)
     except CrdtError:
@@ -77,7 +77,7 @@ def test_any_bytes_are_a_path_or_the_one_error(data: bytes) -> None:
     assert close(component) == data[:end]
 
 
-def test_the_longest_key() -> None:
+def test_key_length_is_limited() -> None:
     for longest in ("x" * (MAX_KEY_BYTES - 1), b"x" * (MAX_KEY_BYTES - 1)):
         assert decode_key(encode_key(longest)) == longest
         with pytest.raises(ValueError, match="longer"):
@@ -87,20 +87,20 @@ def test_the_longest_key() -> None:
 
 
 @pytest.mark.parametrize("key", [None, 1, True, 1.0, ("a",), ["a"], bytearray(b"a")])
-def test_other_types_are_no_keys(key: Any) -> None:
+def test_key_must_be_str_or_bytes(key: Any) -> None:
     with pytest.raises(TypeError, match="str or bytes"):
         encode_key(key)
 
 
-def test_a_lone_surrogate_is_a_value_error() -> None:
+def test_lone_surrogate_raises_value_error() -> None:
     with pytest.raises(ValueError, match="surrogates"):
         encode_key("a\ud800")
 
 
 @given(blobs, blobs)
-def test_the_shortest_bytes_between_two_keys(one: bytes, other: bytes) -> None:
+def test_separator_between_two_keys_is_minimal(one: bytes, other: bytes) -> None:
     key, later = sorted((one, other))
     if key != later:
         bound = between(key, later)
         assert key < bound <= later
-        assert not key < bound[:-1], "it could be shorter"
+        assert not key < bound[:-1], "the separator is not minimal"

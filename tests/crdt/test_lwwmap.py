@@ -1,4 +1,4 @@
-"""The last writer wins, entry by entry, puts and deletes alike."""
+"""Tests for `LWWMap`: the last writer wins for each entry, for both puts and deletes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import CausalContext, Delta, HybridClock, LWWMap, OutOfRange
-from coterie.crdt.clock import MAX_TIMESTAMP, MAX_WALL
+from coterie.crdt.clock import MAX_TIMESTAMP, MAX_WALL_CLOCK_NS
 from coterie.crdt.fragment import Fragment
 from tests.crdt.laws import keys
 
@@ -20,7 +20,7 @@ def make(name: str, now: int = 1000) -> LWWMap:
     return LWWMap(name, clock=HybridClock(lambda: now))
 
 
-def test_it_is_a_mapping() -> None:
+def test_map_implements_mapping() -> None:
     a = make("a")
     a["k"] = 1
     assert isinstance(a, Mapping)
@@ -33,7 +33,7 @@ def test_it_is_a_mapping() -> None:
         a["k"]
 
 
-def test_the_later_stamp_wins_and_then_the_greater_name() -> None:
+def test_later_timestamp_wins_and_replica_name_breaks_ties() -> None:
     early, late, tied = make("z", 1), make("a", 2), make("b", 2)
     early["k"], late["k"], tied["k"] = "early", "late", "tied"
     for order in [(early, late), (late, early)]:
@@ -45,15 +45,15 @@ def test_the_later_stamp_wins_and_then_the_greater_name() -> None:
         assert both["k"] == "tied"
 
 
-def test_a_delete_is_a_write_like_any_other() -> None:
+def test_delete_competes_like_any_other_write() -> None:
     a = make("a")
     a["k"] = 1
     b = a.fork("b", clock=HybridClock(lambda: 2000))
     deleted = b.delete("k")
-    a["k"] = 2  # earlier than the delete, by the clocks
+    a["k"] = 2  # Concurrent with the delete, and has an earlier timestamp.
     a.merge(deleted)
     assert "k" not in a
-    a["k"] = 3  # later: it has seen the delete
+    a["k"] = 3  # Has seen the delete, so it wins.
     b.merge(a)
     assert b.value == {"k": 3}
     for absent in ("x", b"k"):
@@ -64,7 +64,7 @@ def test_a_delete_is_a_write_like_any_other() -> None:
         b.delete("k")
 
 
-def test_update_is_one_delta() -> None:
+def test_update_returns_a_single_delta() -> None:
     a, b = make("a"), make("b")
     b.merge(Delta.from_bytes(a.update({"x": 1, b"x": 2, "y": [3]}).to_bytes()))
     assert a.value == b.value == {"x": 1, "y": [3], b"x": 2}
@@ -72,14 +72,14 @@ def test_update_is_one_delta() -> None:
 
 
 @pytest.mark.parametrize("bad", [{"x": {1}}, {1: 1}, {"x" * 5000: 1}, {"x": "\ud800"}])
-def test_update_is_all_or_none(bad: dict[Any, Any]) -> None:
+def test_update_with_invalid_entry_changes_nothing(bad: dict[Any, Any]) -> None:
     a = make("a")
     with pytest.raises((TypeError, ValueError)):
         a.update({"first": 1, **bad} if all(type(k) is str for k in bad) else {"first": 1} | bad)
     assert a == make("b")
 
 
-def test_a_stamp_without_a_successor_locks_no_key() -> None:
+def test_max_timestamp_does_not_lock_keys() -> None:
     a = make("a")
     last = Fragment({b"\x01z": ((MAX_TIMESTAMP, "b", 1, "last"),)}, CausalContext([("b", 1, 1)]))
     a.merge(Delta.from_bytes(Delta(LWWMap.KIND, (last,)).to_bytes()))
@@ -92,12 +92,12 @@ def test_a_stamp_without_a_successor_locks_no_key() -> None:
 
 
 @pytest.mark.parametrize("change", ["put", "delete", "update"])
-def test_a_clock_that_nobody_could_follow_is_refused_before_anything_changes(change: str) -> None:
+def test_out_of_range_clock_raises_and_changes_nothing(change: str) -> None:
     wall = [1000]
     a = LWWMap("a", clock=HybridClock(lambda: wall[0]))
     a["k"] = 1
     before = a.to_bytes()
-    wall[0] = MAX_WALL + 1
+    wall[0] = MAX_WALL_CLOCK_NS + 1
     arguments: dict[str, tuple[Any, ...]] = {
         "put": ("k", 2),
         "delete": ("k",),
@@ -106,13 +106,13 @@ def test_a_clock_that_nobody_could_follow_is_refused_before_anything_changes(cha
     with pytest.raises(OutOfRange):
         getattr(a, change)(*arguments[change])
     assert a.to_bytes() == before
-    wall[0] = 1000  # the clock was set
+    wall[0] = 1000  # The clock is corrected.
     a["k"] = 2
     assert a.value == {"k": 2}
 
 
-@pytest.mark.parametrize("ahead", [10**9, 3600 * 10**9, MAX_WALL - 1000])
-def test_a_local_write_after_a_merge_is_later_whatever_the_clocks(ahead: int) -> None:
+@pytest.mark.parametrize("ahead", [10**9, 3600 * 10**9, MAX_WALL_CLOCK_NS - 1000])
+def test_write_after_merge_wins_despite_clock_skew(ahead: int) -> None:
     a, b = make("a", 1000), make("b", 1000 + ahead)
     b["k"] = "future"
     a.merge(b)
@@ -124,7 +124,7 @@ def test_a_local_write_after_a_merge_is_later_whatever_the_clocks(ahead: int) ->
     assert a["k"] == "again"
 
 
-def test_clocks_that_jump_back_keep_the_order_of_writes() -> None:
+def test_write_order_survives_backward_clock_jumps() -> None:
     wall = [10**18]
     a = LWWMap("a", clock=HybridClock(lambda: wall[0]))
     b = make("b", 10**18)
@@ -134,7 +134,7 @@ def test_clocks_that_jump_back_keep_the_order_of_writes() -> None:
         wall[0] -= 10**15
 
 
-def test_values_are_detached() -> None:
+def test_values_are_copied_in_and_out() -> None:
     a, mine = make("a"), {"list": [1]}
     a["k"] = mine
     mine["list"].append(2)
@@ -154,7 +154,7 @@ def test_values_keep_their_type() -> None:
 
 
 @pytest.mark.parametrize("key", [None, 1, ("a",), "\ud800", "x" * 5000])
-def test_what_is_no_key_is_refused_and_is_not_in_it(key: Any) -> None:
+def test_invalid_key_is_rejected_and_reported_absent(key: Any) -> None:
     a = make("a")
     with pytest.raises((TypeError, ValueError)):
         a[key] = 1
@@ -163,7 +163,7 @@ def test_what_is_no_key_is_refused_and_is_not_in_it(key: Any) -> None:
     assert a == make("b")
 
 
-def test_a_value_that_cannot_be_carried_changes_nothing() -> None:
+def test_invalid_value_changes_nothing() -> None:
     a = make("a")
     a["k"] = 1
     before = a.to_bytes()
@@ -176,7 +176,7 @@ def test_a_value_that_cannot_be_carried_changes_nothing() -> None:
     assert a.to_bytes() == before
 
 
-def test_it_reads_like_a_dict() -> None:
+def test_map_reads_like_a_dict() -> None:
     a = make("a")
     a.update({"b": 2, "a": 1, b"a": 3})
     assert list(a) == ["a", "b", b"a"]
@@ -199,7 +199,7 @@ def test_it_reads_like_a_dict() -> None:
     st.none() | keys,
     st.none() | keys,
 )
-def test_ranges_and_prefixes_are_slices_of_the_order(
+def test_range_and_prefix_return_sorted_slices(
     entries: dict[Any, int], deleted: set[Any], start: Any, stop: Any
 ) -> None:
     def order(key: str | bytes) -> tuple[bool, Any]:
@@ -229,7 +229,7 @@ def test_ranges_and_prefixes_are_slices_of_the_order(
     ]
 
 
-def test_the_oldest_keys_are_those_that_were_written_longest_ago() -> None:
+def test_oldest_returns_least_recently_written_keys() -> None:
     a = make("a")
     for key in ("c", "a", b"b", "d", "c"):
         a[key] = 1
@@ -238,7 +238,7 @@ def test_the_oldest_keys_are_those_that_were_written_longest_ago() -> None:
     assert a.oldest(9) == [b"b", "d", "c"]
 
 
-def test_it_may_change_while_it_is_walked_through() -> None:
+def test_map_can_be_modified_during_iteration() -> None:
     a = make("a")
     a.update({"a": 1, "b": 2})
     for key in a:
@@ -250,7 +250,7 @@ def test_it_may_change_while_it_is_walked_through() -> None:
     assert not a
 
 
-def test_a_change_takes_its_arguments_by_name() -> None:
+def test_mutators_accept_keyword_arguments() -> None:
     entries = LWWMap("a")
     entries.put(key="k", value=1)
     assert entries.value == {"k": 1}

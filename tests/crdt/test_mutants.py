@@ -1,4 +1,4 @@
-"""What these tests are worth: each way to get it wrong is noticed by the test that guards it."""
+"""Checks that every planted defect is caught by its designated test."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from tests.crdt.mutants import MUTANTS, Mutant
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=repr)
-def test_it_is_caught(mutant: Mutant) -> None:
+def test_mutant_is_caught(mutant: Mutant) -> None:
     assert mutant.is_caught(), f"{mutant!r} survives {mutant.check}"
 
 
-def test_they_are_different() -> None:
+def test_mutant_names_are_unique() -> None:
     assert len({repr(mutant) for mutant in MUTANTS}) == len(MUTANTS)

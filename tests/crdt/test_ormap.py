@@ -1,4 +1,4 @@
-"""A map of values: made when they are first changed, to any depth, and deleted by what was seen."""
+"""Tests for `ORMap`: implicit creation, arbitrary nesting, and observed-remove deletes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from coterie.crdt import (
 
 ACCESSORS = ["counter", "set", "map", "register", "mvregister", "flag"]
 
-FIRST: dict[str, tuple[Any, ...]] = {
+FIRST_UPDATES: dict[str, tuple[Any, ...]] = {
     "counter": ("increment", 3),
     "set": ("add", "x"),
     "register": ("set", "x"),
@@ -29,7 +29,7 @@ FIRST: dict[str, tuple[Any, ...]] = {
 }
 VALUES = {"counter": 3, "set": {"x"}, "register": "x", "mvregister": ["x"], "flag": True}
 
-every_leaf = pytest.mark.parametrize("accessor", FIRST)
+every_leaf = pytest.mark.parametrize("accessor", FIRST_UPDATES)
 
 
 def make(name: str = "a") -> ORMap:
@@ -37,22 +37,22 @@ def make(name: str = "a") -> ORMap:
 
 
 def put(mapping: ORMap, accessor: str, key: str | bytes = "k") -> Delta:
-    method, *arguments = FIRST[accessor]
+    method, *arguments = FIRST_UPDATES[accessor]
     delta = getattr(getattr(mapping, accessor)(key), method)(*arguments)
     assert isinstance(delta, Delta)
     return delta
 
 
-def full() -> ORMap:
-    """One of each, alone and three maps deep."""
+def populated_map() -> ORMap:
+    """Return a map with one value of each type at the top level and three levels deep."""
     mapping = make()
-    for accessor in FIRST:
+    for accessor in FIRST_UPDATES:
         put(mapping, accessor, accessor)
         put(mapping.map("m").map("m").map("m"), accessor, accessor)
     return mapping
 
 
-def test_the_accessors_give_the_types_that_stand_alone() -> None:
+def test_accessors_return_the_standalone_types() -> None:
     a = make()
     views = [getattr(a, accessor)(accessor) for accessor in ACCESSORS]
     assert [type(view) for view in views] == [
@@ -61,13 +61,13 @@ def test_the_accessors_give_the_types_that_stand_alone() -> None:
     assert (len(a), list(a), a.value, repr(a)) == (0, [], {}, "ORMap({})")
 
 
-def test_a_key_is_there_while_a_leaf_below_it_is() -> None:
-    a = full()
-    assert list(a) == sorted([*FIRST, "m"])
+def test_key_exists_while_it_has_a_visible_leaf() -> None:
+    a = populated_map()
+    assert list(a) == sorted([*FIRST_UPDATES, "m"])
     assert len(a) == 6
     assert a.value == {**VALUES, "m": {"m": {"m": VALUES}}}
     inner = a.map("m").map("m").map("m")
-    for accessor in FIRST:
+    for accessor in FIRST_UPDATES:
         del inner[accessor]
         del a[accessor]
         assert accessor not in a
@@ -77,7 +77,7 @@ def test_a_key_is_there_while_a_leaf_below_it_is() -> None:
     assert "m" not in a
 
 
-def test_what_empties_itself_is_gone_too() -> None:
+def test_emptied_value_disappears_from_the_map() -> None:
     a = make()
     for accessor, undo in [("counter", "reset"), ("set", "clear"), ("flag", "disable")]:
         put(a, accessor, accessor)
@@ -87,14 +87,14 @@ def test_what_empties_itself_is_gone_too() -> None:
     assert a.value == {}
 
 
-def test_a_counter_that_comes_back_to_zero_is_there() -> None:
+def test_counter_that_sums_to_zero_stays_in_the_map() -> None:
     a = make()
     a.counter("k").increment(2)
     a.counter("k").decrement(2)
     assert a.value == {"k": 0}
 
 
-def test_a_view_is_live() -> None:
+def test_view_reflects_later_updates() -> None:
     a = make()
     view, b = a.map("m").set("s"), make("b")
     b.merge(a.map("m").set("s").add(1))
@@ -108,9 +108,9 @@ def test_a_view_is_live() -> None:
     assert a.value == {"m": {"s": {3}}}
 
 
-def test_a_change_of_something_within_is_a_delta_of_the_whole() -> None:
-    a, b = full(), make("b")
-    for accessor in FIRST:
+def test_nested_update_returns_a_delta_of_the_outer_map() -> None:
+    a, b = populated_map(), make("b")
+    for accessor in FIRST_UPDATES:
         other = make(f"the one with a {accessor}")
         delta = put(other.map("m").map("n"), accessor)
         assert b.merge(Delta.from_bytes(delta.to_bytes()))
@@ -121,7 +121,7 @@ def test_a_change_of_something_within_is_a_delta_of_the_whole() -> None:
 
 
 @every_leaf
-def test_a_delete_takes_what_it_has_seen_at_every_depth(accessor: str) -> None:
+def test_delete_removes_observed_data_at_every_depth(accessor: str) -> None:
     a = make()
     put(a, accessor)
     put(a.map("m"), accessor)
@@ -136,7 +136,7 @@ def test_a_delete_takes_what_it_has_seen_at_every_depth(accessor: str) -> None:
 
 
 @every_leaf
-def test_a_concurrent_update_survives_with_just_its_own_part(accessor: str) -> None:
+def test_concurrent_update_survives_delete_without_old_data(accessor: str) -> None:
     a = make()
     put(a.map("m"), accessor, "old")
     put(a.map("m"), accessor, "k")
@@ -152,8 +152,8 @@ def test_a_concurrent_update_survives_with_just_its_own_part(accessor: str) -> N
     assert a.value == b.value == {"m": {"k": VALUES[accessor]}}
 
 
-def test_a_delete_of_what_is_not_there_is_a_key_error() -> None:
-    a = full()
+def test_deleting_a_missing_key_raises_key_error() -> None:
+    a = populated_map()
     before = a.to_bytes()
     for absent in ("nothing", b"m", "", b""):
         with pytest.raises(KeyError):
@@ -167,25 +167,25 @@ def test_a_delete_of_what_is_not_there_is_a_key_error() -> None:
 
 
 @pytest.mark.parametrize("accessor", ACCESSORS)
-@pytest.mark.parametrize("there", ACCESSORS)
-def test_a_key_has_one_type_here(there: str, accessor: str) -> None:
+@pytest.mark.parametrize("existing", ACCESSORS)
+def test_key_cannot_be_opened_with_a_different_type(existing: str, accessor: str) -> None:
     a = make()
-    at = a.map("outer")
-    if there == "map":
-        put(at.map("k"), "flag")
+    parent = a.map("outer")
+    if existing == "map":
+        put(parent.map("k"), "flag")
     else:
-        put(at, there)
+        put(parent, existing)
     before = a.to_bytes()
-    if accessor != there:
+    if accessor != existing:
         with pytest.raises(CrdtError, match="'k' is a "):
-            getattr(at, accessor)("k")
+            getattr(parent, accessor)("k")
         assert a.to_bytes() == before
-        del at["k"]
-    getattr(at, accessor)("k")
-    assert a.value in ({}, {"outer": at.value})
+        del parent["k"]
+    getattr(parent, accessor)("k")
+    assert a.value in ({}, {"outer": parent.value})
 
 
-def test_a_view_does_not_write_where_another_type_came_meanwhile() -> None:
+def test_stale_view_cannot_write_after_the_key_changes_type() -> None:
     a, b = make(), make("b")
     counter, leaf = a.counter("k"), a.map("k").flag("x")
     b.register("k").set(1)
@@ -201,7 +201,7 @@ def test_a_view_does_not_write_where_another_type_came_meanwhile() -> None:
     assert a.value == {"k": 1}
 
 
-def test_two_replicas_make_a_key_with_two_types() -> None:
+def test_concurrently_created_types_coexist_under_one_key() -> None:
     a, b = make(), make("b")
     a.counter("k").increment(2)
     a.map("m").set("s").add(1)
@@ -218,7 +218,7 @@ def test_two_replicas_make_a_key_with_two_types() -> None:
         assert mapping.value["k"] == 2
         with pytest.raises(CrdtError, match=" and a "):
             mapping.register("k")
-    a.delete("k")  # both
+    a.delete("k")  # Deletes both types.
     assert b.merge(a)
     assert list(b) == ["m"]
 
@@ -229,7 +229,7 @@ def test_two_replicas_make_a_key_with_two_types() -> None:
     [(None, TypeError), (1, TypeError), (("a",), TypeError), ("\ud800", ValueError),
      ("x" * 5000, ValueError), (b"x" * 5000, ValueError)],
 )  # fmt: skip
-def test_what_is_no_key_is_refused(accessor: str, key: Any, error: type[Exception]) -> None:
+def test_invalid_key_is_rejected(accessor: str, key: Any, error: type[Exception]) -> None:
     a = make()
     with pytest.raises(error):
         getattr(a, accessor)(key)
@@ -237,20 +237,20 @@ def test_what_is_no_key_is_refused(accessor: str, key: Any, error: type[Exceptio
     assert a == make("b")
 
 
-def test_a_path_has_a_limit_and_says_so() -> None:
-    at = whole = make()
+def test_path_length_is_limited() -> None:
+    parent = root = make()
     for _ in range(16):
-        at = at.map("x" * 1000)
+        parent = parent.map("x" * 1000)
     with pytest.raises(ValueError, match="path"):
-        at.map("x" * 1000)
-    deep = at.flag("f").enable()
+        parent.map("x" * 1000)
+    deep = parent.flag("f").enable()
     assert Delta.from_bytes(deep.to_bytes()) == deep
-    assert ORMap.from_bytes(whole.to_bytes(), "b") == whole
+    assert ORMap.from_bytes(root.to_bytes(), "b") == root
 
 
 @every_leaf
-def test_bad_input_within_changes_nothing(accessor: str) -> None:
-    a = full()
+def test_invalid_nested_update_changes_nothing(accessor: str) -> None:
+    a = populated_map()
     before = a.to_bytes()
     bad: dict[str, list[tuple[str, Any]]] = {
         "counter": [("increment", -1), ("decrement", 1.0), ("increment", 2**64)],
@@ -259,29 +259,29 @@ def test_bad_input_within_changes_nothing(accessor: str) -> None:
         "mvregister": [("set", object()), ("set", 2**64)],
         "flag": [],
     }
-    for at in (a, a.map("m").map("m").map("m")):
+    for parent in (a, a.map("m").map("m").map("m")):
         for method, argument in bad[accessor]:
             with pytest.raises((TypeError, ValueError, KeyError)):
-                getattr(getattr(at, accessor)(accessor), method)(argument)
+                getattr(getattr(parent, accessor)(accessor), method)(argument)
     assert a.to_bytes() == before
 
 
-def test_a_value_within_is_merged_only_through_the_whole() -> None:
-    a = full()
+def test_nested_value_cannot_be_merged_or_collected_directly() -> None:
+    a = populated_map()
     before = a.to_bytes()
-    within: list[tuple[Any, Any]] = [
+    nested: list[tuple[Any, Any]] = [
         (a.counter("counter"), PNCounter("b")),
         (a.map("m"), make("b")),
     ]
-    for view, alone in within:
-        with pytest.raises(CrdtError, match="the whole"):
-            view.merge(alone)
-        with pytest.raises(CrdtError, match="the whole"):
+    for view, standalone in nested:
+        with pytest.raises(CrdtError, match="nested in a node or a map"):
+            view.merge(standalone)
+        with pytest.raises(CrdtError, match="nested in a node or a map"):
             view.collect(a.context)
     assert a.to_bytes() == before
 
 
-def test_what_is_read_is_detached() -> None:
+def test_reads_return_copies() -> None:
     a = make()
     a.map("m").register("r").set([1])
     value = a.value
@@ -291,7 +291,7 @@ def test_what_is_read_is_detached() -> None:
     assert a.value == {"m": {"r": [1]}}
 
 
-def test_keys_keep_their_type_and_come_in_order() -> None:
+def test_keys_keep_their_type_and_are_sorted() -> None:
     a = make()
     names: list[str | bytes] = [
         "",
@@ -321,7 +321,9 @@ def test_keys_keep_their_type_and_come_in_order() -> None:
 @pytest.mark.parametrize(
     ("one", "other"), [("a", "a\0"), ("", "\0\xff"), (b"", b"\0"), ("a", b"a")]
 )
-def test_a_key_is_not_mistaken_for_one_that_it_begins(one: str | bytes, other: str | bytes) -> None:
+def test_key_is_not_confused_with_a_key_that_extends_it(
+    one: str | bytes, other: str | bytes
+) -> None:
     a = make()
     put(a, "counter", other)
     assert one not in a
@@ -336,7 +338,7 @@ def test_a_key_is_not_mistaken_for_one_that_it_begins(one: str | bytes, other: s
     assert a.value == {other: 3, "m": {one: {"x"}, other: True}}
 
 
-def test_it_may_change_while_it_is_walked_through() -> None:
+def test_map_can_be_modified_during_iteration() -> None:
     a = make()
     for key in "abc":
         a.flag(key).enable()

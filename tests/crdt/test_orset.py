@@ -1,4 +1,4 @@
-"""Add wins over a concurrent remove, and a remove takes only what it has seen."""
+"""Tests for `ORSet`: an add wins over a concurrent remove, which affects only observed adds."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ import pytest
 from coterie.crdt import CausalContext, Delta, ORSet
 
 
-def test_an_add_survives_a_concurrent_remove() -> None:
+def test_add_survives_concurrent_remove() -> None:
     a = ORSet("a")
     a.add("x")
     b = a.fork("b")
-    gone, again = a.remove("x"), b.add("x")
+    removed, again = a.remove("x"), b.add("x")
     for value in (a, b, ORSet("c")):
         value.merge(again)
-        value.merge(gone)
+        value.merge(removed)
         assert value.value == {"x"}
     assert a == b
 
 
-def test_a_remove_takes_all_the_adds_it_has_seen() -> None:
+def test_remove_cancels_all_observed_adds() -> None:
     a, b = ORSet("a"), ORSet("b")
     a.add("x")
     b.add("x")
@@ -33,7 +33,7 @@ def test_a_remove_takes_all_the_adds_it_has_seen() -> None:
     assert a.merge(b) is False
 
 
-def test_an_element_comes_back_when_it_is_added_again() -> None:
+def test_removed_element_can_be_added_again() -> None:
     a, b = ORSet("a"), ORSet("b")
     changes = [a.add("x"), a.remove("x"), a.add("x")]
     for change in reversed(changes):
@@ -44,34 +44,34 @@ def test_an_element_comes_back_when_it_is_added_again() -> None:
     assert a.value == frozenset()
 
 
-def test_a_removal_that_overtakes_the_add_buries_it() -> None:
+def test_remove_arriving_early_cancels_late_add() -> None:
     a, b = ORSet("a"), ORSet("b")
-    born, gone = a.add("x"), a.remove("x")
-    b.merge(gone)
-    assert b.merge(born)
+    added, removed = a.add("x"), a.remove("x")
+    b.merge(removed)
+    assert b.merge(added)
     assert b.value == frozenset()
     assert b == a
 
 
-def test_a_removal_buries_also_what_its_add_had_replaced() -> None:
+def test_remove_also_cancels_superseded_adds() -> None:
     a, b = ORSet("a"), ORSet("b")
-    first, _lost, gone = a.add("x"), a.add("x"), a.remove("x")
-    b.merge(gone)
+    first, _lost, removed = a.add("x"), a.add("x"), a.remove("x")
+    b.merge(removed)
     assert b.merge(first)
     assert b.value == frozenset()
 
 
-def test_what_a_lost_delta_leaves_a_state_makes_good() -> None:
+def test_full_state_merge_recovers_from_a_lost_delta() -> None:
     a, b = ORSet("a"), ORSet("b")
-    first, _lost, gone = a.add("x"), a.add("x"), a.remove("x")
-    b.merge(gone)
+    first, _lost, removed = a.add("x"), a.add("x"), a.remove("x")
+    b.merge(removed)
     b.merge(first)
     b.merge(a)
     assert b == a
     assert b.value == frozenset()
 
 
-def test_clear_takes_what_it_has_seen() -> None:
+def test_clear_removes_only_observed_elements() -> None:
     a = ORSet("a")
     for element in (1, "x", (1, 2)):
         a.add(element)
@@ -84,7 +84,7 @@ def test_clear_takes_what_it_has_seen() -> None:
     assert len(a) == 0
 
 
-def test_removals_of_the_absent() -> None:
+def test_removing_absent_elements_changes_nothing() -> None:
     a = ORSet("a")
     with pytest.raises(KeyError, match="x"):
         a.remove("x")
@@ -93,7 +93,7 @@ def test_removals_of_the_absent() -> None:
     assert a == ORSet("b")
 
 
-def test_a_removed_element_leaves_only_the_context() -> None:
+def test_removed_elements_leave_only_the_context() -> None:
     a = ORSet("a")
     for number in range(100):
         a.add(number)
@@ -104,7 +104,7 @@ def test_a_removed_element_leaves_only_the_context() -> None:
     assert len(a.to_bytes()) < 20
 
 
-def test_to_have_seen_more_is_a_change_although_nothing_is_left_of_it() -> None:
+def test_merge_reports_a_change_if_only_the_context_grows() -> None:
     a, b = ORSet("a"), ORSet("b")
     a.add("x")
     a.clear()
@@ -114,13 +114,14 @@ def test_to_have_seen_more_is_a_change_although_nothing_is_left_of_it() -> None:
     assert a == b
 
 
-def test_elements_are_told_apart_by_type_and_value() -> None:
+def test_elements_are_distinguished_by_type_and_value() -> None:
     a = ORSet("a")
     for element in (1, 1.0, True, 0.0, -0.0, math.nan, "1", b"1", None):
         a.add(element)
     assert len(a) == 9
     assert [repr(e) for e in a] == [repr(e) for e in ORSet.from_bytes(a.to_bytes(), "b")]
-    assert len(a.value) == 6  # 1, 1.0 and True are one to Python, and so are the zeroes
+    # Python considers 1, 1.0 and True equal, and also the two zeros.
+    assert len(a.value) == 6
     a.remove(math.nan)
     a.remove(1)
     assert 1 not in a
@@ -128,7 +129,7 @@ def test_elements_are_told_apart_by_type_and_value() -> None:
     assert True in a
 
 
-def test_lists_are_tuples() -> None:
+def test_list_elements_become_tuples() -> None:
     a = ORSet("a")
     a.add([1, [2, b"x"]])
     assert a.value == {(1, (2, b"x"))}
@@ -138,7 +139,7 @@ def test_lists_are_tuples() -> None:
 
 
 @pytest.mark.parametrize("element", [{}, {1}, object(), ({},), 2**64, "\ud800", "x" * 5000])
-def test_what_cannot_be_carried_is_refused_and_is_not_in_it(element: Any) -> None:
+def test_invalid_element_is_rejected_and_reported_absent(element: Any) -> None:
     a = ORSet("a")
     for change in (a.add, a.remove, a.discard):
         with pytest.raises((TypeError, ValueError)):
@@ -147,14 +148,14 @@ def test_what_cannot_be_carried_is_refused_and_is_not_in_it(element: Any) -> Non
     assert a == ORSet("b")
 
 
-def test_it_reads_like_a_set() -> None:
+def test_orset_reads_like_a_set() -> None:
     a = ORSet("a")
     for element in ("b", 2, None, b"b", (1,), "a", 1):
         a.add(element)
     assert len(a) == len(list(a)) == 7
     assert (1 in a, 3 in a, (1,) in a, [1] in a) == (True, False, True, True)
     assert list(a) == list(ORSet.from_bytes(a.to_bytes(), "b"))
-    assert list(a) == list(reversed_twin(a))
+    assert list(a) == list(reversed_copy(a))
     assert list(a.walk()) == list(a)
     assert a.value == {"b", 2, None, b"b", (1,), "a", 1}
     one = ORSet("b")
@@ -162,15 +163,15 @@ def test_it_reads_like_a_set() -> None:
     assert repr(one) == "ORSet(frozenset({'x'}))"
 
 
-def reversed_twin(original: ORSet) -> ORSet:
-    """The same elements, added in another order."""
-    twin = ORSet("twin")
+def reversed_copy(original: ORSet) -> ORSet:
+    """Return a set with the same elements, added in reverse order."""
+    result = ORSet("twin")
     for element in reversed(list(original)):
-        twin.add(element)
-    return twin
+        result.add(element)
+    return result
 
 
-def test_every_change_tells_of_itself() -> None:
+def test_every_mutator_returns_its_delta() -> None:
     a, b = ORSet("a"), ORSet("b")
     for method, element in [("add", 1), ("add", 1), ("remove", 1), ("add", 2), ("discard", 2)]:
         assert b.merge(Delta.from_bytes(getattr(a, method)(element).to_bytes()))
@@ -180,7 +181,7 @@ def test_every_change_tells_of_itself() -> None:
     assert b.value == a.value == frozenset()
 
 
-def test_elements_have_a_size_and_a_depth() -> None:
+def test_element_size_and_depth_are_limited() -> None:
     a = ORSet("a")
     a.add("x" * 1000)
     nested: Any = ()
@@ -195,7 +196,7 @@ def test_elements_have_a_size_and_a_depth() -> None:
     assert len(a) == 2
 
 
-def test_it_may_change_while_it_is_walked_through() -> None:
+def test_set_can_be_modified_during_iteration() -> None:
     a = ORSet("a")
     for number in range(5):
         a.add(number)

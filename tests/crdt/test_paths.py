@@ -1,4 +1,4 @@
-"""A path names one value, says of what type it is, and begins as no other value's does."""
+"""Tests for paths, which identify a nested value and its type without ambiguity."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def path_to(maps: list[str | bytes], name: str | bytes, kind: Any) -> bytes:
 
 
 @given(st.lists(names, max_size=3), names, leaves)
-def test_a_path_is_walked_as_it_was_made(
+def test_walk_returns_the_steps_of_a_path(
     maps: list[str | bytes], name: str | bytes, kind: Any
 ) -> None:
     path = path_to(maps, name, kind) + LEAVES[kind]
@@ -42,19 +42,19 @@ def test_a_path_is_walked_as_it_was_made(
 @example([], "a", EWFlag, [], "a\0", EWFlag)
 @example(["a"], "b", EWFlag, ["a\0"], "b", EWFlag)
 @given(st.lists(names, max_size=2), names, leaves, st.lists(names, max_size=2), names, leaves)
-def test_a_section_is_one_value_s_alone(
-    maps: list[Any], name: Any, kind: Any, others: list[Any], other: Any, another: Any
+def test_section_is_a_prefix_of_its_own_keys_only(
+    maps: list[Any], name: Any, kind: Any, others: list[Any], other: Any, other_kind: Any
 ) -> None:
-    one, two = path_to(maps, name, kind), path_to(others, other, another)
-    same = (maps, name, kind) == (others, other, another)
-    assert (two + LEAVES[another]).startswith(one) is same
-    # So it is for all that is under one name, whatever its type.
-    named = path_to(maps, name, kind)[:-1]
-    assert two.startswith(named) is ([*maps, name] == [*others, other][: len(maps) + 1])
+    one, two = path_to(maps, name, kind), path_to(others, other, other_kind)
+    same = (maps, name, kind) == (others, other, other_kind)
+    assert (two + LEAVES[other_kind]).startswith(one) is same
+    # The same holds for the prefix of a name without its type byte.
+    name_path = path_to(maps, name, kind)[:-1]
+    assert two.startswith(name_path) is ([*maps, name] == [*others, other][: len(maps) + 1])
 
 
 @given(st.binary(max_size=24), st.data())
-def test_any_bytes_are_a_path_or_the_one_error(rest: bytes, data: st.DataObject) -> None:
+def test_arbitrary_path_is_valid_or_raises_crdt_error(rest: bytes, data: st.DataObject) -> None:
     start = data.draw(st.sampled_from([b"", section(b"", "m", ORMap), section(b"", "f", EWFlag)]))
     try:
         kind = check(start + rest, ORMap.INSIDE)
@@ -73,7 +73,7 @@ def test_any_bytes_are_a_path_or_the_one_error(rest: bytes, data: st.DataObject)
         b"\x01m",
         b"\x01m\0",
         b"\x01m\0" + bytes([ORMap.KIND]),
-        b"\x01m\0" + bytes([LWWMap.KIND]) + b"\x01k",  # no map of values holds one
+        b"\x01m\0" + bytes([LWWMap.KIND]) + b"\x01k",  # An ORMap cannot hold an LWWMap.
         b"\x01m\0\xfa",
         b"\x03m\0" + bytes([EWFlag.KIND]),
         b"\x01\xff\0" + bytes([EWFlag.KIND]),
@@ -82,12 +82,12 @@ def test_any_bytes_are_a_path_or_the_one_error(rest: bytes, data: st.DataObject)
         close(b"\x02" + b"x" * 4096) + bytes([EWFlag.KIND]),
     ],
 )
-def test_what_leads_nowhere_is_the_one_error(path: bytes) -> None:
+def test_malformed_path_raises_crdt_error(path: bytes) -> None:
     with pytest.raises(CrdtError):
         check(path, ORMap.INSIDE)
 
 
-def test_a_path_has_a_limit_where_it_is_made_and_where_it_is_read() -> None:
+def test_path_length_is_limited_when_building_and_when_decoding() -> None:
     prefix, step = b"", len(section(b"", "map", ORMap))
     for _ in range((MAX_PATH_BYTES - 1) // step):
         prefix = section(prefix, "map", ORMap)
@@ -104,6 +104,6 @@ def test_a_path_has_a_limit_where_it_is_made_and_where_it_is_read() -> None:
     ("name", "error"),
     [(1, TypeError), (None, TypeError), ("x" * 5000, ValueError), ("\ud800", ValueError)],
 )
-def test_what_is_no_name_is_refused(name: Any, error: type[Exception]) -> None:
+def test_invalid_name_is_rejected(name: Any, error: type[Exception]) -> None:
     with pytest.raises(error):
         section(b"", name, ORSet)

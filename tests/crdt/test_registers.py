@@ -1,4 +1,4 @@
-"""The last write wins, or all concurrent ones are kept; a write replaces what it has seen."""
+"""Tests for `LWWRegister` and `MVRegister`. In both, a write replaces the writes it has seen."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def make(kind: type[Register], name: str, now: int = 1000) -> Any:
 
 
 def latest(register: Register) -> Any:
-    """The value of a register without concurrent writes."""
+    """Return the value of a register that has no concurrent writes."""
     if isinstance(register, LWWRegister):
         return register.value
     (value,) = register.value
     return value
 
 
-def test_an_unset_register_is_empty() -> None:
+def test_unset_register_is_empty() -> None:
     assert LWWRegister("a").value is None
     assert MVRegister("a").value == []
     assert repr(LWWRegister("a")) == "LWWRegister(None)"
@@ -34,7 +34,7 @@ def test_an_unset_register_is_empty() -> None:
 
 
 @both
-def test_a_write_replaces_what_it_has_seen(kind: type[Register]) -> None:
+def test_write_replaces_observed_writes(kind: type[Register]) -> None:
     a = make(kind, "a")
     b = a.fork("b")
     for writer, other, value in [(a, b, 1), (b, a, "two"), (a, b, None), (b, a, [3, {"k": b""}])]:
@@ -42,7 +42,7 @@ def test_a_write_replaces_what_it_has_seen(kind: type[Register]) -> None:
         assert latest(writer) == latest(other) == value
 
 
-def test_the_later_stamp_wins_and_then_the_greater_name() -> None:
+def test_later_timestamp_wins_and_replica_name_breaks_ties() -> None:
     early, late, tied = (make(LWWRegister, *who) for who in [("z", 1), ("a", 2), ("b", 2)])
     for register, value in [(early, "early"), (late, "late"), (tied, "tied")]:
         register.set(value)
@@ -66,13 +66,13 @@ def test_concurrent_values_are_kept_until_the_next_write() -> None:
         assert late.value == ["x", "y"]
     a.merge(b)
     assert c.merge(a.set("z"))
-    assert c.value == ["x", "z"]  # a has not seen what c wrote
+    assert c.value == ["x", "z"]  # "a" has not seen the write of "c".
     c.set("end")
     a.merge(c)
     assert a.value == ["end"]
 
 
-def test_equal_values_show_once_and_all_go_together() -> None:
+def test_equal_concurrent_values_appear_once_and_are_replaced_together() -> None:
     a, b = make(MVRegister, "a"), make(MVRegister, "b")
     a.set([1, 2])
     b.set((1, 2))
@@ -82,7 +82,7 @@ def test_equal_values_show_once_and_all_go_together() -> None:
     assert b.value == ["next"]
 
 
-def test_values_are_told_apart_by_type_and_come_in_one_order() -> None:
+def test_values_are_distinguished_by_type_and_ordered_consistently() -> None:
     registers = []
     for name, value in zip("abcdefg", [1, 1.0, True, -0.0, 0.0, math.nan, math.nan], strict=True):
         registers.append(make(MVRegister, name))
@@ -98,7 +98,7 @@ def test_values_are_told_apart_by_type_and_come_in_one_order() -> None:
 
 
 @both
-def test_values_are_detached(kind: type[Register]) -> None:
+def test_values_are_copied_in_and_out(kind: type[Register]) -> None:
     a, mine = make(kind, "a"), {"list": [1]}
     a.set(mine)
     mine["list"].append(2)
@@ -108,7 +108,7 @@ def test_values_are_detached(kind: type[Register]) -> None:
 
 @both
 @pytest.mark.parametrize("value", [{1}, object(), 2**64, -(2**63) - 1, {1: 1}, "\ud800"])
-def test_what_cannot_be_carried_changes_nothing(kind: type[Register], value: Any) -> None:
+def test_invalid_value_changes_nothing(kind: type[Register], value: Any) -> None:
     a = make(kind, "a")
     a.set("kept")
     before = a.to_bytes()
@@ -119,7 +119,7 @@ def test_what_cannot_be_carried_changes_nothing(kind: type[Register], value: Any
 
 
 @both
-def test_depth_and_size_have_a_limit(kind: type[Register]) -> None:
+def test_value_depth_and_size_are_limited(kind: type[Register]) -> None:
     a = make(kind, "a")
     nested: Any = None
     for _ in range(64):
@@ -133,7 +133,7 @@ def test_depth_and_size_have_a_limit(kind: type[Register]) -> None:
     assert a.to_bytes() == before
 
 
-def test_a_clock_that_nobody_could_follow_is_refused_before_anything_changes() -> None:
+def test_out_of_range_clock_raises_and_changes_nothing() -> None:
     a = make(LWWRegister, "a", now=2**63)
     with pytest.raises(OutOfRange):
         a.set(1)

@@ -1,4 +1,4 @@
-"""A store: named values, what a peer lacks, the digest, and untrusted messages."""
+"""Tests for `Store`: named values, anti-entropy, digests and untrusted messages."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from coterie.crdt.store import parse_key
 from coterie.crdt.store_format import FRAGMENT_EVENTS_MAX, decode_fragment
 from tests.crdt.cluster import SIZE, Cluster, Step, leaf_key, make, pull, steps
 from tests.crdt.corruption import mutated
-from tests.crdt.disk import Disk, loaded
+from tests.crdt.disk import Disk, load_store
 from tests.crdt.examples import at_least
 from tests.crdt.messages import message, told
 
 # Named values.
 
 
-def test_a_name_is_live_and_of_one_type() -> None:
+def test_named_value_is_live_and_has_one_type() -> None:
     store = make("a")
     visits, online = store.open("visits", PNCounter), store.open("online", ORSet)
     visits.increment(3)
@@ -36,7 +36,7 @@ def test_a_name_is_live_and_of_one_type() -> None:
     assert list(store.types()) == [("online", ORSet), ("visits", PNCounter)]
 
 
-def test_a_type_is_fixed_by_the_first_write_and_freed_with_the_last() -> None:
+def test_type_is_fixed_by_first_write_and_freed_by_last_removal() -> None:
     store = make("a")
     store.open("n", ORSet)
     store.open("n", LWWMap)
@@ -48,7 +48,7 @@ def test_a_type_is_fixed_by_the_first_write_and_freed_with_the_last() -> None:
     assert store.open("n", LWWMap).value == {}
 
 
-def test_a_name_made_with_two_types_at_once_keeps_both() -> None:
+def test_name_created_concurrently_with_two_types_keeps_both() -> None:
     one, two = make("a"), make("b")
     one.open("n", ORSet).add(1)
     two.open("n", PNCounter).increment()
@@ -63,7 +63,7 @@ def test_a_name_made_with_two_types_at_once_keeps_both() -> None:
 
 
 @given(st.sets(st.sampled_from(["", "a", "a\0", "a\0b", "ab", "b", "ä", "\U0001f600"])), st.data())
-def test_names_by_prefix(names: set[str], data: st.DataObject) -> None:
+def test_types_filters_names_by_prefix(names: set[str], data: st.DataObject) -> None:
     store = make("a")
     for name in sorted(names):
         store.open(name, ORSet).add(1)
@@ -74,7 +74,7 @@ def test_names_by_prefix(names: set[str], data: st.DataObject) -> None:
     assert list(store.types(prefix)) == found
 
 
-def test_sections_do_not_see_each_other() -> None:
+def test_values_with_similar_names_are_isolated() -> None:
     store = make("a")
     one, two = store.open("m", LWWMap), store.open("m\0", LWWMap)
     one["k"] = 1
@@ -86,22 +86,22 @@ def test_sections_do_not_see_each_other() -> None:
     assert list(one.range("a")) == [("k", 1)]
 
 
-# Live values and standalone ones.
+# Live and standalone values.
 
 
-def test_a_live_value_goes_out_as_bytes_and_as_a_state() -> None:
+def test_live_value_can_be_serialized_and_merged_elsewhere() -> None:
     store = make("a")
     store.open("other", ORSet).add("z")
     live = store.open("s", ORSet)
     live.add("x")
     assert ORSet.from_bytes(live.to_bytes(), "b").value == {"x"}
-    alone = ORSet("c")
-    alone.merge(live)
-    assert alone.value == {"x"}
-    assert alone == live
+    standalone = ORSet("c")
+    standalone.merge(live)
+    assert standalone.value == {"x"}
+    assert standalone == live
 
 
-def test_a_name_that_was_opened_as_two_types_becomes_the_first_that_is_written() -> None:
+def test_name_opened_as_two_types_takes_the_type_written_first() -> None:
     store = make("a")
     counter, live = store.open("x", PNCounter), store.open("x", ORSet)
     counter.increment()
@@ -112,27 +112,27 @@ def test_a_name_that_was_opened_as_two_types_becomes_the_first_that_is_written()
     assert counter.value == 2
 
 
-def test_a_name_is_text() -> None:
-    with pytest.raises(TypeError, match="a name is a str"):
+def test_name_must_be_a_str() -> None:
+    with pytest.raises(TypeError, match="name must be a str"):
         make("a").open(b"x", ORSet)  # type: ignore[arg-type]
 
 
-def test_nothing_is_merged_into_a_value_of_a_store() -> None:
+def test_value_in_store_rejects_direct_merge() -> None:
     store = make("a")
     one, two = store.open("one", ORSet), store.open("two", ORSet)
     one.add(1)
     two.add(2)
     for other in (two, one, one.fork("offline"), ORSet("outside"), two.add(3)):
-        with pytest.raises(CrdtError, match="merge into the whole"):
+        with pytest.raises(CrdtError, match="cannot merge into a value that is nested"):
             one.merge(other)
     assert one.value == {1}
     assert two.value == {2, 3}
 
 
-# What a peer lacks.
+# What a peer is missing.
 
 
-def test_missing_is_exactly_what_is_lacking() -> None:
+def test_missing_returns_exactly_the_unseen_updates() -> None:
     store = make("a")
     live = store.open("s", ORSet)
     live.add("x")
@@ -146,7 +146,7 @@ def test_missing_is_exactly_what_is_lacking() -> None:
     assert store.missing(store.context) == ({}, False)
 
 
-def test_missing_is_bounded_in_keys_and_in_events(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_is_limited_in_keys_and_dots(monkeypatch: pytest.MonkeyPatch) -> None:
     events = 1000
     monkeypatch.setattr("coterie.crdt.batch.MISSING_EVENTS", events)
     store, many = make("a"), make("b")
@@ -159,14 +159,14 @@ def test_missing_is_bounded_in_keys_and_in_events(monkeypatch: pytest.MonkeyPatc
     counter = make("c")
     for _ in range(events + 1):
         counter.open("n", PNCounter).increment()
-    (slots,) = counter.missing(NOTHING).keys.values()
-    assert slots == (("c", 1, events),)
+    (covered,) = counter.missing(NOTHING).keys.values()
+    assert covered == (("c", 1, events),)
     assert counter.missing(NOTHING).more
     pull(counter, many)
     assert many.open("n", PNCounter).value == events + 1
 
 
-def test_unsent_events_are_ranges_and_are_given_once() -> None:
+def test_unsent_dots_are_coalesced_and_returned_once() -> None:
     store, written = make("a"), list[None]()
     store.on_write = lambda: written.append(None)
     visits = store.open("n", PNCounter)
@@ -182,17 +182,17 @@ def test_unsent_events_are_ranges_and_are_given_once() -> None:
     assert not other.unsent
 
 
-def test_a_message_cannot_close_more_events_than_fit_a_log() -> None:
+def test_message_covering_too_many_dots_is_rejected() -> None:
     for events, fits in [(FRAGMENT_EVENTS_MAX, True), (FRAGMENT_EVENTS_MAX + 1, False), (2**62, 0)]:
         data = told(NOTHING, {leaf_key("x"): ((), Mark((("x", 1, events),)))})
         if fits:
             decode_fragment(data)
         else:
-            with pytest.raises(CrdtError, match="more events"):
+            with pytest.raises(CrdtError, match="too many dots"):
                 decode_fragment(data)
 
 
-def test_clocks_follow_what_they_hear() -> None:
+def test_merge_advances_the_clock() -> None:
     fast, slow = Store("a", HybridClock(lambda: 5000)), make("b")
     fast.open("m", LWWMap)["k"] = 1
     pull(fast, slow)
@@ -207,15 +207,15 @@ def test_clocks_follow_what_they_hear() -> None:
 @at_least(60)
 @given(st.lists(steps, max_size=40))
 @example([("write", 0, "k0"), ("remove", 0, "k0")])
-def test_equal_digests_are_equal_states(history: list[Step]) -> None:
-    stores = Cluster().play(history).stores
+def test_digests_are_equal_exactly_when_states_are(history: list[Step]) -> None:
+    stores = Cluster().run(history).stores
     for one in stores:
         for two in stores:
             same = one.context == two.context and dict(one.entries) == dict(two.entries)
             assert (one.digest() == two.digest()) is same
 
 
-def test_a_digest_may_be_worked_out_in_steps() -> None:
+def test_digest_can_be_computed_incrementally() -> None:
     one, two = make("one"), make("two")
     elements = one.open("s", ORSet)
     for number in range(3 * STEP):
@@ -223,16 +223,17 @@ def test_a_digest_may_be_worked_out_in_steps() -> None:
     steps = 0
     while one.hashes.advance():
         steps += 1
-        elements.remove(steps)  # once before it is hashed, once after that
+        # Remove one element before it is hashed, and one afterwards.
+        elements.remove(steps)
         elements.remove(3 * STEP - steps)
     pull(one, two)
     assert (steps, one.digest()) == (3, two.digest())
 
 
-def test_a_digest_says_nothing_of_what_only_some_know_ahead_of_their_context() -> None:
-    """A replica was lost with its last event: some peers know its dot, and none has the event."""
+def test_digest_ignores_extra_contexts() -> None:
+    """Lose a replica with an update whose dot only some peers know and that no peer received."""
     lost, one, two = make("lost"), make("one"), make("two")
-    lost.open("s", ORSet).add("never heard of")
+    lost.open("s", ORSet).add("never delivered")
     lost.open("s", ORSet).add("x")
     (key,) = [key for key in lost.entries if key.endswith(b"x")]
     one.join(decode_fragment(message(lost, {key: (("lost", 2, 2),)})))
@@ -243,13 +244,13 @@ def test_a_digest_says_nothing_of_what_only_some_know_ahead_of_their_context() -
     assert two.digest() == before
 
 
-# Strangers.
+# Untrusted messages.
 
 MESSAGES = [
     message
     for seed in range(8)
     for message in Cluster()
-    .play(
+    .run(
         [("write", i, f"k{(i * seed) % 4}") for i in range(SIZE)]
         + [("pull", (i + seed) % SIZE, i, seed) for i in range(SIZE)]
         + [("remove", seed % SIZE, f"k{seed % 4}"), ("push", seed % SIZE, (seed + 1) % SIZE, 0)]
@@ -259,7 +260,7 @@ MESSAGES = [
 
 
 @given(st.one_of(st.binary(), st.sampled_from(MESSAGES).flatmap(mutated)))
-def test_a_stranger_s_bytes_are_a_message_or_an_error(data: bytes) -> None:
+def test_untrusted_message_merges_or_raises_crdt_error(data: bytes) -> None:
     store, disk = make("a"), Disk()
     store.open("s", ORSet).add("k1")
     try:
@@ -274,7 +275,7 @@ def test_a_stranger_s_bytes_are_a_message_or_an_error(data: bytes) -> None:
     for key in store.missing(NOTHING).keys:
         parse_key(key)
     disk.save(store)
-    assert loaded(disk.read(1), "b").digest() == store.digest()
+    assert load_store(disk.read(1), "b").digest() == store.digest()
 
 
 @pytest.mark.parametrize(
@@ -293,13 +294,13 @@ def test_a_stranger_s_bytes_are_a_message_or_an_error(data: bytes) -> None:
         b"\x01s\x00" + bytes([PNCounter.KIND]) + b"\xff",
     ],
 )
-def test_a_malformed_key_is_refused_although_nothing_lives_there(key: bytes) -> None:
+def test_malformed_key_is_rejected_even_without_live_writes(key: bytes) -> None:
     with pytest.raises(CrdtError):
         decode_fragment(told(NOTHING, {key: ((), Mark((("x", 1, 1),)))}))
 
 
-def test_a_leaf_closes_every_write_that_lives_in_it() -> None:
-    """Otherwise only some stores would have a write of a lost replica, and no other would ask."""
+def test_leaf_covers_the_dots_of_all_its_live_writes() -> None:
+    """Guard against a lost replica's write reaching only some stores, with no way to pull it."""
     lost, one, two = make("lost"), make("one"), make("two")
     lost.open("s", ORSet).add("x")
     one.open("s", ORSet).add("x")
@@ -311,21 +312,21 @@ def test_a_leaf_closes_every_write_that_lives_in_it() -> None:
     assert two.digest() == one.digest()
 
 
-def push(giver: Store, taker: Store, slots: tuple[Span, ...]) -> None:
-    """One message about "x" that was made for the sake of these events."""
-    taker.join(decode_fragment(message(giver, {leaf_key("x"): slots})))
+def push(sender: Store, receiver: Store, covered: tuple[Span, ...]) -> None:
+    """Send one message about the element "x" that covers the given dots."""
+    receiver.join(decode_fragment(message(sender, {leaf_key("x"): covered})))
 
 
-def test_who_drops_an_element_has_the_event_that_removed_it() -> None:
-    """Otherwise two stores with equal contexts could differ in this write, and none would ask."""
+def test_removal_dot_travels_with_its_effect() -> None:
+    """Guard against two stores that have equal contexts but differ in a removed write."""
     author, remover, relay, one, other = (make(name) for name in "abyno")
     author.open("s", ORSet).add("x")
     for store in (remover, one, other):
         push(author, store, (("a", 1, 1),))
     remover.open("s", ORSet).remove("x")
-    push(remover, relay, (("b", 1, 1),))  # the removal overtakes the add
+    push(remover, relay, (("b", 1, 1),))  # The removal overtakes the add.
     push(author, relay, (("a", 1, 1),))
-    push(relay, one, (("a", 1, 1),))  # and the add is passed on as news
+    push(relay, one, (("a", 1, 1),))  # The relay forwards the add.
     assert (one.context == other.context) is (one.entries == other.entries)
     pull(one, other)
     pull(other, one)
@@ -333,12 +334,12 @@ def test_who_drops_an_element_has_the_event_that_removed_it() -> None:
     assert one.digest() == other.digest()
 
 
-def test_a_removal_stands_until_a_change_that_has_seen_it() -> None:
+def test_removal_is_retained_until_a_later_update_has_seen_it() -> None:
     a, b = make("a"), make("b")
     a.open("s", ORSet).add("x")
     pull(a, b)
     a.open("s", ORSet).remove("x")
-    b.open("s", ORSet).add("x")  # concurrent
+    b.open("s", ORSet).add("x")  # Concurrent with the removal.
     pull(a, b)
     pull(b, a)
     assert b.open("s", ORSet).value == {"x"}
@@ -350,7 +351,7 @@ def test_a_removal_stands_until_a_change_that_has_seen_it() -> None:
     assert a.digest() == b.digest()
 
 
-def test_nothing_of_a_removed_element_stays_on_the_disk():
+def test_removed_element_leaves_no_trace_on_disk():
     store, disk = make("r"), {}
 
     def save() -> None:
@@ -370,8 +371,8 @@ def test_nothing_of_a_removed_element_stays_on_the_disk():
     assert not any(b"secret" in key or b"secret" in value for key, value in disk.items())
 
 
-def test_writes_in_turn_are_saved_and_sent_whole() -> None:
-    """The short way of a write must leave the same marks as the long one."""
+def test_alternating_writes_are_saved_and_logged_completely() -> None:
+    """Check that the fast path of a write does the same bookkeeping as the slow path."""
     store, disk = make("a"), Disk()
     visits, entries = store.open("n", PNCounter), store.open("m", LWWMap)
     for number in range(40):
@@ -379,21 +380,21 @@ def test_writes_in_turn_are_saved_and_sent_whole() -> None:
         if number % 3:
             entries[str(number % 5)] = number
         if number % 7 == 0:
-            store.take_unsent()  # other members have it, and the disk does not
+            store.take_unsent()  # The writes are now sent but not saved.
         if number % 11 == 0:
             disk.save(store)
         store.check()
     disk.save(store)
-    again = loaded(disk.read(len(disk.transactions)), "b")
-    assert again.digest() == store.digest()
-    assert again.context == store.context
+    reloaded = load_store(disk.read(len(disk.transactions)), "b")
+    assert reloaded.digest() == store.digest()
+    assert reloaded.context == store.context
     events = [(at, key) for log in store.log.values() for at, key in sorted(log.items())]
     assert [at for at, _ in events] == list(range(1, len(events) + 1))
-    assert {replica: dict(log) for replica, log in again.log.items() if log} == store.log
+    assert {replica: dict(log) for replica, log in reloaded.log.items() if log} == store.log
 
 
-def test_a_delta_is_as_short_after_many_boots_as_before() -> None:
-    """A value outside the cluster follows deltas all the same, in whatever order they come."""
+def test_delta_size_does_not_grow_with_restarts() -> None:
+    """Also check that a standalone value can still apply the deltas in any order."""
     store, deltas = make("boot 0"), list[tuple[str, Delta]]()
     for boot in range(1, 50):
         entries, tags = store.open("m", LWWMap), store.open("s", ORSet)

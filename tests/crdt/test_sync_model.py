@@ -1,4 +1,7 @@
-"""After faults end every store holds exactly the live dots; the shortcuts are in `mutants.py`."""
+"""Tests that stores converge to exactly the live dots once faults stop.
+
+`mutants.py` checks that these tests catch tempting but incorrect shortcuts.
+"""
 
 from __future__ import annotations
 
@@ -8,24 +11,33 @@ from hypothesis import strategies as st
 from coterie.crdt import ORSet, Store
 from coterie.crdt.context import Span
 from coterie.crdt.store_format import decode_fragment
-from tests.crdt.cluster import Cluster, Step, cuts, held, leaf_key, make, pull, steps
+from tests.crdt.cluster import (
+    Cluster,
+    Step,
+    leaf_key,
+    live_dots,
+    make,
+    pull,
+    steps,
+    steps_with_truncation,
+)
 from tests.crdt.examples import at_least
 from tests.crdt.messages import message
 
 HISTORIES = st.lists(steps, min_size=30, max_size=90)
 
 
-def converges_to_the_live_dots(history: list[Step]) -> None:
-    cluster = Cluster().play(history)
+def assert_converges(history: list[Step]) -> None:
+    cluster = Cluster().run(history)
     cluster.settle()
     cluster.verify()
 
 
-def relays_what_it_knows_ahead_of_its_context() -> None:
-    """A rare history: a write is relayed by a store that lacks the write which it replaced."""
+def assert_relay_forwards_extra_context() -> None:
+    """Run a rare history in which a store relays a write without having the write it replaced."""
 
-    def push(giver: Store, taker: Store, *slots: Span) -> None:
-        taker.join(decode_fragment(message(giver, {leaf_key("k"): slots})))
+    def push(sender: Store, receiver: Store, *covered: Span) -> None:
+        receiver.join(decode_fragment(message(sender, {leaf_key("k"): covered})))
 
     first, second, relay, last = (make(name) for name in ("first", "second", "relay", "last"))
     first.open("s", ORSet).add("k")
@@ -41,36 +53,36 @@ def relays_what_it_knows_ahead_of_its_context() -> None:
 @at_least(24)
 @given(HISTORIES)
 def test_stores_converge_to_the_live_dots(history: list[Step]) -> None:
-    converges_to_the_live_dots(history)
+    assert_converges(history)
 
 
-REMOVED_DURING_A_COMPARISON: list[Step] = [
+REMOVAL_DURING_RANGE_SYNC: list[Step] = [
     ("write", 3, "k2"),
-    ("cut_by_force", 3),
-    ("compare", 3, 2, 2),
+    ("force_cut", 3),
+    ("range_sync", 3, 2, 2),
     ("remove", 2, "k2"),
-    ("cut_by_force", 2),
+    ("force_cut", 2),
 ]
 
 
 @at_least(36)
-@given(st.lists(cuts, min_size=30, max_size=90))
-@example(REMOVED_DURING_A_COMPARISON)
-def test_stores_that_cut_their_logs_converge_to_the_live_dots(history: list[Step]) -> None:
-    converges_to_the_live_dots(history)
+@given(st.lists(steps_with_truncation, min_size=30, max_size=90))
+@example(REMOVAL_DURING_RANGE_SYNC)
+def test_stores_converge_despite_log_truncation(history: list[Step]) -> None:
+    assert_converges(history)
 
 
 @at_least(36)
-@given(st.lists(cuts, min_size=30, max_size=90))
-def test_stores_agree_when_one_is_lost_with_its_last_events(history: list[Step]) -> None:
-    cluster = Cluster().play(history)
+@given(st.lists(steps_with_truncation, min_size=30, max_size=90))
+def test_stores_converge_after_a_store_is_lost_with_unsent_updates(history: list[Step]) -> None:
+    cluster = Cluster().run(history)
     cluster.settle(first=1)
     expected, *others = cluster.stores[1:]
     for store in others:
         assert store.context == expected.context
-        assert held(store) == held(expected)
+        assert live_dots(store) == live_dots(expected)
         assert store.digest() == expected.digest()
 
 
-def test_a_leaf_goes_on_with_what_is_known_ahead() -> None:
-    relays_what_it_knows_ahead_of_its_context()
+def test_relayed_leaf_includes_its_extra_context() -> None:
+    assert_relay_forwards_extra_context()

@@ -1,4 +1,4 @@
-"""Values go in and out detached, equal ones have equal bytes, the rest is refused at the door."""
+"""Tests for the copying, canonical encoding and validation of plain values."""
 
 from __future__ import annotations
 
@@ -63,12 +63,12 @@ def nested(levels: int, innermost: Any = 1) -> Any:
 
 
 def shown(value: Any) -> str:
-    """1, 1.0, True and -0.0 apart; NaN equal to itself."""
+    """Return a form in which 1, 1.0, True and -0.0 are distinct and NaN equals itself."""
     return repr(value)
 
 
 @given(values)
-def test_a_value_comes_back_as_it_was(value: Any) -> None:
+def test_value_round_trips(value: Any) -> None:
     normal = normalise(value)
     again = normalise(unpack(pack(normal)))
     assert shown(again) == shown(normal)
@@ -77,22 +77,22 @@ def test_a_value_comes_back_as_it_was(value: Any) -> None:
 
 
 @given(st.dictionaries(st.text(max_size=2) | st.binary(max_size=2), scalars), st.randoms())
-def test_a_dict_has_one_form_whatever_its_order(value: dict[Any, Any], random: Any) -> None:
+def test_dict_encoding_ignores_insertion_order(value: dict[Any, Any], random: Any) -> None:
     items = list(value.items())
     random.shuffle(items)
     assert pack(normalise(dict(items))) == pack(normalise(value))
 
 
-def test_values_are_detached_on_the_way_in_and_out() -> None:
+def test_values_are_copied_in_and_out() -> None:
     mine: dict[str, Any] = {"a": [1, {"b": [2]}]}
-    held = normalise(mine)
+    stored = normalise(mine)
     mine["a"][1]["b"].append(3)
-    given_out = detached(held)
-    given_out["a"][1]["b"].append(4)
-    assert held == {"a": [1, {"b": [2]}]}
+    returned = detached(stored)
+    returned["a"][1]["b"].append(4)
+    assert stored == {"a": [1, {"b": [2]}]}
 
 
-def test_tuples_are_lists() -> None:
+def test_tuples_become_lists() -> None:
     assert normalise((1, (2, [3]))) == [1, [2, [3]]]
 
 
@@ -102,40 +102,40 @@ def test_tuples_are_lists() -> None:
     ids=lambda value: type(value).__name__,
 )
 @pytest.mark.parametrize("wrap", [lambda v: v, lambda v: [v], lambda v: {"k": (v,)}])
-def test_what_is_no_plain_data_is_a_type_error(value: Any, wrap: Any) -> None:
+def test_unsupported_type_raises_type_error(value: Any, wrap: Any) -> None:
     with pytest.raises(TypeError):
         normalise(wrap(value))
 
 
 @pytest.mark.parametrize("value", [2**64, -(2**63) - 1, "\ud800", nested(MAX_DEPTH + 1)])
 @pytest.mark.parametrize("wrap", [lambda v: v, lambda v: [v], lambda v: {"k": (v,)}])
-def test_what_has_no_place_is_a_value_error(value: Any, wrap: Any) -> None:
-    with pytest.raises(ValueError, match=r"carried|surrogates"):
+def test_unrepresentable_value_raises_value_error(value: Any, wrap: Any) -> None:
+    with pytest.raises(ValueError, match=r"serialized|surrogates"):
         normalise(wrap(value))
     with pytest.raises(ValueError, match="surrogates"):
         normalise({"\ud800": 1})
 
 
 @pytest.mark.parametrize("edge", [-(2**63), 2**64 - 1, 2**63, -1, math.inf, -0.0, 5e-324])
-def test_edges_are_carried(edge: Any) -> None:
+def test_boundary_numbers_round_trip(edge: Any) -> None:
     assert shown(unpack(pack(normalise(edge)))) == shown(edge)
 
 
-def test_sixty_four_levels_and_no_more() -> None:
+def test_nesting_is_limited_to_64_levels() -> None:
     assert unpack(pack(normalise(nested(MAX_DEPTH)))) == nested(MAX_DEPTH)
     assert normalise(nested(MAX_DEPTH - 1, {"k": 1})) == nested(MAX_DEPTH - 1, {"k": 1})
     for deeper in (nested(MAX_DEPTH + 1), nested(MAX_DEPTH, {})):
         with pytest.raises(ValueError, match="deeper than 64"):
             normalise(deeper)
-    endless: list[Any] = []
-    endless.append(endless)
+    cyclic: list[Any] = []
+    cyclic.append(cyclic)
     with pytest.raises(ValueError, match="deeper"):
-        normalise(endless)
+        normalise(cyclic)
     with pytest.raises(ValueError, match="deeper"):
-        element_to_key(endless)
+        element_to_key(cyclic)
 
 
-def test_a_part_that_is_in_several_places_counts_in_each() -> None:
+def test_shared_container_counts_for_each_reference() -> None:
     part = nested(10, b"x" * (MAX_VALUE_BYTES // 4))
     assert normalise([part, {"k": part}, 1]) == [part, {"k": part}, 1]
     with pytest.raises(ValueError, match="larger"):
@@ -145,7 +145,7 @@ def test_a_part_that_is_in_several_places_counts_in_each() -> None:
         normalise([part, nested(MAX_DEPTH - 10, part)])
 
 
-def test_the_largest_value() -> None:
+def test_value_size_is_limited() -> None:
     for value in ("x" * MAX_VALUE_BYTES, b"x" * MAX_VALUE_BYTES, [b"x" * (MAX_VALUE_BYTES - 6)]):
         normalise(value)
     for value in (
@@ -158,7 +158,7 @@ def test_the_largest_value() -> None:
 
 
 @given(elements)
-def test_an_element_comes_back_as_it_was(element: Any) -> None:
+def test_element_round_trips(element: Any) -> None:
     assert shown(key_to_element(element_to_key(element))) == shown(element)
 
 
@@ -167,26 +167,26 @@ def test_elements_are_compared_by_type_and_value(one: Any, two: Any) -> None:
     assert (element_to_key(one) == element_to_key(two)) is (shown(one) == shown(two))
 
 
-def test_python_s_equals_are_different_elements() -> None:
+def test_elements_equal_in_python_have_distinct_keys() -> None:
     assert len({element_to_key(e) for e in (1, 1.0, True, 0, 0.0, -0.0, False, "1", b"1")}) == 9
     assert element_to_key([1, [2]]) == element_to_key((1, (2,)))
     assert element_to_key(math.nan) == element_to_key(math.nan)
 
 
 @pytest.mark.parametrize("element", [{}, [{}], (1, ({"a": 1},)), {1}, object()])
-def test_what_is_no_element_is_a_type_error(element: Any) -> None:
+def test_unsupported_element_raises_type_error(element: Any) -> None:
     with pytest.raises(TypeError):
         element_to_key(element)
 
 
-def test_the_largest_element() -> None:
+def test_element_size_is_limited() -> None:
     element_to_key(b"x" * (MAX_ELEMENT_BYTES - 3))
     with pytest.raises(ValueError, match="larger"):
         element_to_key(b"x" * (MAX_ELEMENT_BYTES - 2))
 
 
 @given(st.binary(max_size=40))
-def test_any_bytes_are_an_element_or_the_one_error(data: bytes) -> None:
+def test_arbitrary_element_bytes_are_canonical_or_raise_crdt_error(data: bytes) -> None:
     try:
         check_element(data)
     except CrdtError:
@@ -204,13 +204,13 @@ def test_any_bytes_are_an_element_or_the_one_error(data: bytes) -> None:
         b"\xd9\x01a",  # "a", with a longer header
         b"\x01\x01",  # two values
         b"\x80",  # a dict
-        b"\xa1\xff",  # no UTF-8
+        b"\xa1\xff",  # invalid UTF-8
         b"\xa3\xed\xa0\x80",  # a surrogate
-        b"\xd6\xff\x00\x00\x00\x00",  # a time stamp of msgpack
+        b"\xd6\xff\x00\x00\x00\x00",  # a msgpack timestamp
         b"\xd7\xff" + b"\xff" * 8,
         b"\xc7\x03\xff\x00\x00\x00",
         b"\xd4\x05\x00",  # an extension
-        b"\xdd\xff\xff\xff\xff",  # a list of four billion
+        b"\xdd\xff\xff\xff\xff",  # a list of four billion items
         b"\xdf\xff\xff\xff\xff",
         b"\xc6\xff\xff\xff\xff",
         b"\x91" * 65 + b"\x01",
@@ -219,18 +219,18 @@ def test_any_bytes_are_an_element_or_the_one_error(data: bytes) -> None:
         b"\xc4" + bytes([200]) + b"x",
     ],
 )
-def test_bytes_that_are_no_canonical_element(data: bytes) -> None:
+def test_non_canonical_element_is_rejected(data: bytes) -> None:
     with pytest.raises(CrdtError):
         check_element(data)
 
 
 @given(elements)
-def test_the_bytes_of_an_element_pass_the_check(element: Any) -> None:
+def test_encoded_element_passes_validation(element: Any) -> None:
     check_element(element_to_key(element))
 
 
-def test_a_deleted_value_is_no_value_and_no_element() -> None:
-    """`DELETED` has an encoding, for maps; no user can store it, at any depth."""
+def test_deleted_sentinel_is_not_a_valid_value_or_element() -> None:
+    """Maps need to encode `DELETED`, but applications must not be able to store it at any depth."""
     assert unpack(pack(DELETED)) is DELETED
     for value in (DELETED, [DELETED], {"k": [DELETED]}):
         with pytest.raises(TypeError):
@@ -242,7 +242,7 @@ def test_a_deleted_value_is_no_value_and_no_element() -> None:
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_unpack_or_the_one_error(data: bytes) -> None:
+def test_arbitrary_bytes_unpack_or_raise_crdt_error(data: bytes) -> None:
     try:
         unpack(data)
     except CrdtError:
@@ -251,6 +251,6 @@ def test_any_bytes_unpack_or_the_one_error(data: bytes) -> None:
         msgpack.unpackb(data)
 
 
-def test_a_key_that_is_no_string_is_malformed() -> None:
+def test_non_string_dict_key_is_malformed() -> None:
     with pytest.raises(CrdtError):
         unpack(b"\x81\x01\x01")

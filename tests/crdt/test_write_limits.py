@@ -1,4 +1,4 @@
-"""Where others lost data at the edges: what can be carried, clocks that are wrong, and growth."""
+"""Edge cases known to lose data in other libraries: extreme values, wrong clocks and growth."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from coterie.crdt import (
     PNCounter,
     Replicated,
 )
-from coterie.crdt.clock import MAX_TIMESTAMP, MAX_WALL
-from tests.crdt.laws import agree, still
+from coterie.crdt.clock import MAX_TIMESTAMP, MAX_WALL_CLOCK_NS
+from tests.crdt.laws import agree, frozen_clock
 
-# Bounds of what can be carried.
+# Extreme values.
 
 
 @pytest.mark.parametrize(
     "value",
     ["", b"", [], {}, "x" * 200_000, b"\xff" * 200_000, ["ü"] * 50_000, -(2**63), 2**64 - 1],
 )
-def test_empty_and_huge_values(value: Any) -> None:
+def test_empty_and_huge_values_round_trip(value: Any) -> None:
     a = LWWMap("a")
     a["k"] = value
     b = LWWMap.from_bytes(a.to_bytes(), "b")
@@ -44,7 +44,7 @@ NAMES = ["", "\0", "\0\0", "a", "a\0", "a\0\xff", "a\xff", "é", "e\u0301", "\uf
 BYTES = [b"", b"\0", b"\0\xff", b"a", b"a\0", b"a\0\xff", b"a\xff", b"\xff", b"\xff\xff"]
 
 
-def test_keys_with_zeros_and_ones_and_beyond_the_basic_plane() -> None:
+def test_keys_with_boundary_bytes_and_non_bmp_characters_stay_sorted() -> None:
     a = LWWMap("a")
     keys: list[str | bytes] = [*NAMES, *BYTES]
     a.update({key: at for at, key in reversed(list(enumerate(keys)))})
@@ -63,7 +63,7 @@ def test_keys_with_zeros_and_ones_and_beyond_the_basic_plane() -> None:
 
 
 @pytest.mark.parametrize("edge", [2**63 - 1, 2**63, 2**64 - 1, -(2**63), 2**31, 2**32, -1, 0])
-def test_sixty_four_bits(edge: int) -> None:
+def test_integers_are_limited_to_64_bits(edge: int) -> None:
     a = ORSet("a")
     a.add(edge)
     assert list(ORSet.from_bytes(a.to_bytes(), "b")) == [edge]
@@ -72,7 +72,7 @@ def test_sixty_four_bits(edge: int) -> None:
             a.add(beyond)
 
 
-def test_floats_come_back_as_they_were() -> None:
+def test_special_floats_round_trip() -> None:
     a = MVRegister("a")
     for value in (math.inf, -0.0, math.nan, 5e-324):
         a.set(value)
@@ -82,7 +82,7 @@ def test_floats_come_back_as_they_were() -> None:
 # Clocks.
 
 
-def test_a_clock_that_jumps_to_and_fro_never_locks_a_key() -> None:
+def test_jumping_clocks_never_lock_a_key() -> None:
     now = {"a": 10**18, "b": 10**18}
     a = LWWMap("a", clock=HybridClock(lambda: now["a"]))
     b = LWWMap("b", clock=HybridClock(lambda: now["b"]))
@@ -97,10 +97,10 @@ def test_a_clock_that_jumps_to_and_fro_never_locks_a_key() -> None:
             assert "k" not in writer
 
 
-@pytest.mark.parametrize("far", [10**18, MAX_WALL])
-def test_a_stamp_from_the_far_future_converges_and_whoever_has_seen_it_wins(far: int) -> None:
+@pytest.mark.parametrize("far", [10**18, MAX_WALL_CLOCK_NS])
+def test_far_future_write_converges_and_can_be_overwritten(far: int) -> None:
     a, b, wrong = (
-        LWWMap(name, clock=still(now)) for name, now in zip("abw", [5, 6, far], strict=True)
+        LWWMap(name, clock=frozen_clock(now)) for name, now in zip("abw", [5, 6, far], strict=True)
     )
     wrong["k"] = "from the future"
     assert a.merge(wrong)
@@ -112,12 +112,12 @@ def test_a_stamp_from_the_far_future_converges_and_whoever_has_seen_it_wins(far:
         del writer["k"]
         assert agree(a, b, wrong) == {}
     a["other"] = 1
-    assert a.clock.tick() < 1000  # it spoils no other key
+    assert a.clock.tick() < 1000  # Other keys keep sane timestamps.
 
 
-def test_a_stamp_with_no_successor_locks_nothing() -> None:
-    a, b = LWWRegister("a", clock=still()), LWWRegister("b", clock=still())
-    boundless = HybridClock(lambda: MAX_WALL, max_drift_ns=MAX_TIMESTAMP)
+def test_extreme_timestamp_does_not_lock_a_register() -> None:
+    a, b = LWWRegister("a", clock=frozen_clock()), LWWRegister("b", clock=frozen_clock())
+    boundless = HybridClock(lambda: MAX_WALL_CLOCK_NS, max_drift_ns=MAX_TIMESTAMP)
     boundless.observe([MAX_TIMESTAMP - 1])
     wrong = LWWRegister("wrong", clock=boundless)
     wrong.set("last")
@@ -130,7 +130,7 @@ def test_a_stamp_with_no_successor_locks_nothing() -> None:
 # Growth.
 
 
-def test_ten_thousand_changes_leave_no_trace_but_a_number() -> None:
+def test_state_size_is_constant_over_many_updates() -> None:
     elements, counter, register = ORSet("a"), PNCounter("a"), LWWRegister("a")
     for at in range(10_000):
         elements.add("x")
@@ -144,41 +144,42 @@ def test_ten_thousand_changes_leave_no_trace_but_a_number() -> None:
     assert len(elements._kernel.entries) == 0
 
 
-def test_deleted_entries_can_be_collected_and_stay_away() -> None:
-    a = LWWMap("a", clock=still())
+def test_collected_entries_are_not_resurrected() -> None:
+    a = LWWMap("a", clock=frozen_clock())
     b = a.fork("b")
-    told = [a.put(f"k{at}", at) for at in range(1000)]
-    told += [a.delete(f"k{at}") for at in range(999)]
+    deltas = [a.put(f"k{at}", at) for at in range(1000)]
+    deltas += [a.delete(f"k{at}") for at in range(999)]
     agree(a, b)
     assert a.residue == b.residue == 999
     assert [each.collect(each.context) for each in (a, b)] == [999, 999]
     assert [each.collect(each.context) for each in (a, b)] == [0, 0]
     assert len(a.to_bytes()) < 64
-    for delta in told:  # they come once more
+    # Deliver all deltas a second time.
+    for delta in deltas:
         assert not b.merge(delta)
     assert agree(a, b) == {"k999": 999}
     b["k0"] = "new"
     assert agree(a, b) == {"k0": "new", "k999": 999}
 
 
-def test_counters_in_a_map_can_be_collected_and_begin_anew() -> None:
+def test_collected_counters_restart_from_zero() -> None:
     a, b = ORMap("a"), ORMap("b")
-    told = []
+    deltas = []
     for at in range(100):
-        told += [a.map("m").counter(f"k{at}").increment(3), a.map("m").delete(f"k{at}")]
+        deltas += [a.map("m").counter(f"k{at}").increment(3), a.map("m").delete(f"k{at}")]
     agree(a, b)
     assert a.residue == 100
     assert [each.collect(each.context) for each in (a, b)] == [100, 100]
     assert len(a.to_bytes()) < 32
     b.map("m").counter("k1").increment(2)
     a.map("m").counter("k1").increment(1)
-    for delta in told:
+    for delta in deltas:
         a.merge(delta)
     assert agree(a, b) == {"m": {"k1": 3}}
 
 
-def test_what_is_not_stable_is_not_collected() -> None:
-    a = LWWMap("a", clock=still())
+def test_unstable_tombstones_are_not_collected() -> None:
+    a = LWWMap("a", clock=frozen_clock())
     b = a.fork("b")
     a["k"] = a["l"] = 1
     b.merge(a)
