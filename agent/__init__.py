@@ -1,1 +1,1 @@
-"""The daemon `coterie agent`, and everything that answers a request."""
+"""The `coterie agent` daemon and the APIs that it serves."""

@@ -1,7 +1,7 @@
-"""A client for the HTTP interface of an agent. It needs the standard library alone, so that the
-command starts fast.
+"""A synchronous client for the agent's HTTP API.
 
-A `Client` keeps one connection open. One thread at a time may use it.
+The client depends only on the standard library, which keeps the startup of the command line fast.
+Each `Client` holds one persistent connection and must be used by one thread at a time.
 """
 
 from __future__ import annotations
@@ -24,33 +24,41 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 HTTP_PORT = 7848
-"""That of `coterie.node.config`, which takes longer to load than a request."""
+"""The default HTTP port. Duplicated from `coterie.node.config`, which takes longer to import than a
+request takes to run.
+"""
 
 DEFAULT_AGENT = f"http://127.0.0.1:{HTTP_PORT}"
 
-IDLE_SECONDS_MAX = 15.0
-"""Seconds after which an idle connection is not used again. A proxy on the way may close it after a
-while; when a write meets that moment, it is unknown whether it was carried out."""
+MAX_IDLE_SECONDS = 15.0
+"""Idle time after which a connection is no longer reused. A proxy may close an idle connection at
+any moment, and the outcome of a write that races with the close is unknown.
+"""
 
 
-BLOCK = 2**18
-"""The bytes of a file that are sent or received at a time."""
+TRANSFER_BLOCK_BYTES = 2**18
+"""Block size for uploads and downloads."""
 
 
 class AgentUnreachableError(NodeError):
-    """No agent answered at this address. Whether a write was carried out is unknown."""
+    """No agent responded at the address. A write may or may not have been applied."""
 
 
 class AgentSilentError(AgentUnreachableError):
-    """The agent did not answer in time."""
+    """The agent did not respond before the timeout."""
 
 
 class AgentUntrustedError(AgentUnreachableError):
-    """TLS with the agent did not come about, mostly because one side refuses a certificate."""
+    """The TLS handshake failed, usually because one side rejected the other's certificate."""
 
 
 class AgentProblemError(NodeError):
-    """The agent refused the request. ``status`` is that of HTTP, ``problem`` the whole object."""
+    """The agent returned an error response.
+
+    Attributes:
+        status: The HTTP status code.
+        problem: The problem details object from the response body.
+    """
 
     def __init__(self, status: int, problem: Mapping[str, Any]) -> None:
         self.status = status
@@ -59,13 +67,22 @@ class AgentProblemError(NodeError):
 
 
 class Client:
-    """One agent, given by ``http://host:port``, ``https://host:port`` or ``unix:PATH``. ValueError
-    for other addresses, and for files that cannot be used.
+    """A connection to one agent.
 
-    The certificate of an agent with ``https`` has to come from an authority in the file `ca`, else
-    from one that this system trusts. `cert` and `key` are files too: a certificate for an agent
-    that asks for one, and its key, which may be in the same file. `token` is for an agent that asks
-    for tokens.
+    The request methods raise `AgentProblemError` if the agent returns an error response, and
+    `AgentUnreachableError` if there is no valid response.
+
+    Args:
+        agent: The agent's address: ``http://host:port``, ``https://host:port`` or ``unix:PATH``.
+        timeout: Timeout for connecting and for each read or write, in seconds.
+        ca: A file of certificate authorities for verifying the agent's certificate. Defaults to the
+            system's trust store.
+        cert: A client certificate file, for an agent that requires mutual TLS.
+        key: The private key file for `cert`, if the key is not in the same file.
+        token: A bearer token, for an agent that requires tokens.
+
+    Raises:
+        ValueError: The address or token is malformed, or a certificate file is unusable.
     """
 
     def __init__(
@@ -79,14 +96,15 @@ class Client:
         token: str | None = None,
     ) -> None:
         if token is not None and not re.fullmatch("[!-~]+", token):
-            raise ValueError("the token has characters that no token has")  # without the token
+            # The message must not reveal the token.
+            raise ValueError("the token must consist of printable ASCII characters without spaces")
         self._headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         self.agent = agent
         self.timeout = timeout
-        self._connection = _connection(agent, timeout, ca, cert, key)
-        self._used = 0.0
+        self._connection = _create_connection(agent, timeout, ca, cert, key)
+        self._last_used = 0.0
         self.streams = False
-        """Whether the agent has accepted the latest stream."""
+        """Whether the agent accepted the most recent streaming request."""
 
     def __enter__(self) -> Self:
         return self
@@ -95,11 +113,16 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close the connection; the next request opens another."""
+        """Close the connection. The next request opens a new connection."""
         self._connection.close()
 
     def get(self, *path: str, **query: str | None) -> dict[str, Any]:
-        """Read. Each part of the path is one segment; slashes in it are escaped."""
+        """Send a GET request and return the JSON object in the response.
+
+        Args:
+            *path: The path segments. Slashes within a segment are escaped.
+            **query: The query parameters. Parameters whose value is None are omitted.
+        """
         return self.request("GET", *path, query=query)
 
     def request(
@@ -110,22 +133,33 @@ class Client:
         query: Mapping[str, str | Sequence[str] | None] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> dict[str, Any]:
-        """Send a request and return the object in its answer, which is empty when the answer has no
-        content; ``body`` is JSON text.
+        """Send a request and return the JSON object in the response.
 
-        After an error, a write may be repeated with the same ``Idempotency-Key`` among the
-        `headers`: it counts once. A list in the `query` gives its name several times.
+        Args:
+            method: The HTTP method.
+            *path: The path segments. Slashes within a segment are escaped.
+            body: The request body, as a JSON string.
+            query: The query parameters. A list repeats the parameter, and None omits it.
+            headers: Additional request headers. A failed write can safely be retried with the same
+                ``Idempotency-Key`` header; the agent applies the write only once.
+
+        Returns:
+            The decoded response body, or an empty dict if the response has no content.
+
+        Raises:
+            AgentProblemError: The agent returned an error response.
+            AgentUnreachableError: There was no valid response. A write may still have been applied.
         """
-        return self._content(*self._exchanged(method, path, query, body, headers))
+        return self._parse_response(*self._round_trip(method, path, query, body, headers))
 
     def exchange(self, data: bytes, *path: str) -> bytes:
-        """Send bytes, and return those in the answer."""
-        status, answer = self._exchanged("POST", path, None, data, None)
+        """Send `data` in a POST request and return the raw response body."""
+        status, response_body = self._round_trip("POST", path, None, data, None)
         if status != 200:
-            self._content(status, answer)
-        return answer
+            self._parse_response(status, response_body)
+        return response_body
 
-    def _exchanged(
+    def _round_trip(
         self,
         method: str,
         path: Sequence[str],
@@ -133,23 +167,23 @@ class Client:
         body: str | bytes | None,
         headers: Mapping[str, str] | None,
     ) -> tuple[int, bytes]:
-        if time.monotonic() - self._used > IDLE_SECONDS_MAX or self._has_ended():
+        if time.monotonic() - self._last_used > MAX_IDLE_SECONDS or self._is_closed_by_agent():
             self.close()
-        with self._asked(method, path, query, body, headers, alone=False) as response:
+        with self._open_response(method, path, query, body, headers, dedicated=False) as response:
             status, text = response.status, response.read()
-        self._used = time.monotonic()
+        self._last_used = time.monotonic()
         return status, text
 
-    def _has_ended(self) -> bool:
-        """Whether the agent has closed the connection, as by a restart."""
+    def _is_closed_by_agent(self) -> bool:
+        """Return whether the agent has closed the idle connection, for example by restarting."""
         if self._connection.sock is None:
             return False
-        looking = select.poll()
-        looking.register(self._connection.sock, select.POLLIN)
-        return bool(looking.poll(0))
+        poller = select.poll()
+        poller.register(self._connection.sock, select.POLLIN)
+        return bool(poller.poll(0))
 
     @contextmanager
-    def _asked(
+    def _open_response(
         self,
         method: str,
         path: Sequence[str],
@@ -157,45 +191,55 @@ class Client:
         body: str | bytes | Iterator[bytes] | None = None,
         headers: Mapping[str, str] | None = None,
         *,
-        alone: bool = True,
+        dedicated: bool = True,
     ) -> Iterator[http.client.HTTPResponse]:
-        """The response to a request. One that is `alone` has a connection of its own, since the
-        agent may be closing an idle one just now. An error on the way ends the connection.
+        """Send a request and yield the response. A transport error closes the connection.
+
+        A `dedicated` request uses a new connection, because the agent might be about to close an
+        idle connection, and closes the connection afterwards.
         """
-        chosen = {key: value for key, value in (query or {}).items() if value is not None}
+        parameters = {key: value for key, value in (query or {}).items() if value is not None}
         target = "/" + "/".join(quote(part, safe="") for part in path)
-        target += f"?{urlencode(chosen, doseq=True)}" if chosen else ""
-        known = dict(self._headers)
+        target += f"?{urlencode(parameters, doseq=True)}" if parameters else ""
+        default_headers = dict(self._headers)
         if isinstance(body, str):
-            known["Content-Type"] = "application/json"
-        if alone:
+            default_headers["Content-Type"] = "application/json"
+        if dedicated:
             self.close()
         try:
-            with suppress(BrokenPipeError):  # an agent that refuses a body may not read to its end
+            # An agent that rejects the request may respond without reading the whole body.
+            with suppress(BrokenPipeError):
                 data = body.encode() if isinstance(body, str) else body
-                self._connection.request(method, target, data, known | dict(headers or {}))
+                self._connection.request(
+                    method, target, data, default_headers | dict(headers or {})
+                )
             response = self._connection.getresponse()
-            if alone and response.status != 200:
-                self._content(response.status, response.read())
+            if dedicated and response.status != 200:
+                self._parse_response(response.status, response.read())
             yield response
         except (OSError, http.client.HTTPException, UnicodeError) as error:
-            alone = True
-            raise self._unreachable(error) from None
+            dedicated = True
+            raise self._unreachable_error(error) from None
         finally:
-            if alone:
+            if dedicated:
                 self.close()
 
     def stream(self, *path: str, **query: str | None) -> Iterator[dict[str, Any]]:
-        """Iterate over the objects of a stream of server-sent events, until the agent ends it.
-        `AgentUnreachableError` when it breaks off.
+        """Iterate over the JSON objects in a server-sent event stream until the agent closes it.
+
+        Raises:
+            AgentProblemError: The agent rejected the request, or the token was revoked.
+            AgentUnreachableError: The connection failed before the end of the stream.
         """
         return self._stream("GET", path, query, None)
 
     def hold(
         self, *path: str, body: str | None = None, **query: str | None
     ) -> Iterator[dict[str, Any]]:
-        """Take something for as long as the agent's answer is read, and iterate over what it says
-        of that: a stream like that of `stream`.
+        """Acquire a resource, such as a leader candidacy, and iterate over its status events.
+
+        This is like `stream`, but sends a POST request with the JSON string `body`. The agent holds
+        the resource for as long as the stream stays open.
         """
         return self._stream("POST", path, query, body)
 
@@ -204,23 +248,27 @@ class Client:
     ) -> Iterator[dict[str, Any]]:
         self.streams = False
         try:
-            with self._asked(method, path, query, body) as response:
-                self.streams, text = True, b""
-                while chunk := response.read1():  # readline would not tell an end from a break
-                    *lines, text = (text + chunk).split(b"\n")
+            with self._open_response(method, path, query, body) as response:
+                self.streams, buffer = True, b""
+                # readline() cannot distinguish a clean end of the stream from a lost connection.
+                while chunk := response.read1():
+                    *lines, buffer = (buffer + chunk).split(b"\n")
                     for line in lines:
                         if line.startswith(b"data: "):
                             yield json.loads(line[6:])
         except AgentUnreachableError as error:
-            if isinstance(error.__context__, http.client.IncompleteRead) and self._has_lost_token():
+            if (
+                isinstance(error.__context__, http.client.IncompleteRead)
+                and self._is_token_revoked()
+            ):
                 detail = f"the token is no longer valid at {self.agent}"
                 raise AgentProblemError(401, {"detail": detail}) from None
             raise
 
-    def _has_lost_token(self) -> bool:
-        """Whether the agent no longer knows the token of this client."""
+    def _is_token_revoked(self) -> bool:
         if "Authorization" not in self._headers:
-            return False  # without asking: an agent that hangs would hold this up until the timeout
+            # Skip the request, which would block until the timeout if the agent is hung.
+            return False
         try:
             self.get("v1", "status")
         except AgentProblemError as problem:
@@ -230,19 +278,25 @@ class Client:
         return False
 
     def download(self, *path: str) -> Generator[bytes, None, None]:
-        """Iterate over the blocks of a long answer. `AgentUnreachableError` when it breaks off."""
-        with self._asked("GET", path) as response:
-            while block := response.read(BLOCK):
+        """Iterate over a large response body in blocks.
+
+        Raises:
+            AgentUnreachableError: The connection failed before the end of the body.
+        """
+        with self._open_response("GET", path) as response:
+            while block := response.read(TRANSFER_BLOCK_BYTES):
                 yield block
 
     def upload(self, file: BinaryIO, *path: str, **query: str | None) -> dict[str, Any]:
-        """Send a file, and return the object in the answer."""
-        blocks = iter(lambda: file.read(BLOCK), b"")
-        with self._asked("POST", path, query, blocks) as response:
+        """Send the contents of `file` in a POST request and return the JSON object in the
+        response.
+        """
+        blocks = iter(lambda: file.read(TRANSFER_BLOCK_BYTES), b"")
+        with self._open_response("POST", path, query, blocks) as response:
             status, text = response.status, response.read()
-        return self._content(status, text)
+        return self._parse_response(status, text)
 
-    def _content(self, status: int, text: bytes) -> dict[str, Any]:
+    def _parse_response(self, status: int, text: bytes) -> dict[str, Any]:
         if status == 204:
             return {}
         try:
@@ -251,34 +305,35 @@ class Client:
             content = None
         if not isinstance(content, dict):
             raise AgentUnreachableError(
-                f"{self.agent} is no coterie agent", why="its answer is not a JSON object"
+                f"{self.agent} is not a coterie agent", why="the response is not a JSON object"
             )
         if content.get("detail") == SPEAKS_HTTPS:
             what = f"cannot reach {self.agent}"
-            raise AgentUnreachableError(what, why="it speaks HTTPS", remedy="https://")
+            # `coterie doctor` recognizes this case by the exact value of `remedy`.
+            raise AgentUnreachableError(what, why="the agent requires HTTPS", remedy="https://")
         if status >= 400:
             raise AgentProblemError(status, content)
         return content
 
-    def _unreachable(self, error: Exception) -> AgentUnreachableError:
-        remedy = "coterie agent, or --agent URL if it is elsewhere"
-        kind = AgentUnreachableError
+    def _unreachable_error(self, error: Exception) -> AgentUnreachableError:
+        remedy = "run `coterie agent`, or pass --agent URL if the agent has a different address"
+        error_type = AgentUnreachableError
         if isinstance(error, TimeoutError):
-            kind, why = AgentSilentError, f"no answer in {self.timeout:g} s"
+            error_type, why = AgentSilentError, f"no response within {self.timeout:g} s"
         elif isinstance(error, ssl.SSLError):
-            (why, remedy), kind = _refused(error), AgentUntrustedError
+            (why, remedy), error_type = _explain_tls_error(error), AgentUntrustedError
         elif isinstance(error, http.client.RemoteDisconnected) and self.agent.startswith("http:"):
-            why, remedy = "it closed the connection without an answer", "https:// if it has TLS"
+            why, remedy = "connection closed without a response", "use https:// if TLS is enabled"
         elif isinstance(error, http.client.IncompleteRead):
-            why = "its answer broke off"
+            why = "the response was cut off"
         else:
             why = getattr(error, "strerror", None) or str(error).strip() or type(error).__name__
         has_port = self.agent.startswith("unix:") or urlsplit(self.agent).port
-        place = self.agent if has_port else f"{self.agent.rstrip('/')}:{HTTP_PORT}"
-        return kind(f"cannot reach {place}", why=why, remedy=remedy)
+        address = self.agent if has_port else f"{self.agent.rstrip('/')}:{HTTP_PORT}"
+        return error_type(f"cannot reach {address}", why=why, remedy=remedy)
 
 
-def _connection(
+def _create_connection(
     agent: str,
     timeout: float,
     ca: str | Path | None,
@@ -287,27 +342,31 @@ def _connection(
 ) -> http.client.HTTPConnection:
     is_secure = agent.startswith("https:")
     if not is_secure and (ca or cert or key):
-        raise ValueError(f"certificates are for https://, and not for {agent!r}")
+        raise ValueError(f"certificates require an https:// address, got {agent!r}")
     if agent.startswith("unix:"):
         return UnixConnection(agent.removeprefix("unix:"), timeout)
     parts = urlsplit(agent)
-    known = parts.scheme in ("http", "https")
-    if not known or not parts.hostname or parts.path.strip("/") or parts.query:
-        raise ValueError(f"{agent!r} is neither http://host:port, https://host:port nor unix:PATH")
+    is_http = parts.scheme in ("http", "https")
+    if not is_http or not parts.hostname or parts.path.strip("/") or parts.query:
+        raise ValueError(
+            f"invalid address {agent!r}: expected http://host:port, https://host:port or unix:PATH"
+        )
     host = parts.hostname
     if len(host) > 253 or not host.isascii() or any(c <= " " or c == "\x7f" for c in host):
-        raise ValueError(f"{host!r} is no host name")
+        raise ValueError(f"invalid host name {host!r}")
     port = parts.port or HTTP_PORT
     if is_secure:
-        tls = _tls(ca, cert, key)
+        tls = _tls_context(ca, cert, key)
         return http.client.HTTPSConnection(host, port, timeout=timeout, context=tls)
     return http.client.HTTPConnection(host, port, timeout=timeout)
 
 
-def _tls(ca: str | Path | None, cert: str | Path | None, key: str | Path | None) -> ssl.SSLContext:
-    """What a client trusts, and how it is known itself."""
+def _tls_context(
+    ca: str | Path | None, cert: str | Path | None, key: str | Path | None
+) -> ssl.SSLContext:
+    """Build a TLS context that trusts `ca` and presents the client certificate `cert`."""
     if key and not cert:
-        raise ValueError(f"{str(key)!r} is a key without its certificate")
+        raise ValueError(f"the key {str(key)!r} was given without a certificate")
     for path in (ca, cert, key):
         try:
             if path:
@@ -317,40 +376,40 @@ def _tls(ca: str | Path | None, cert: str | Path | None, key: str | Path | None)
     try:
         context = ssl.create_default_context(cafile=ca or None)
     except ssl.SSLError:
-        raise ValueError(f"{str(ca)!r} has no certificate in PEM form") from None
+        raise ValueError(f"{str(ca)!r} must contain a certificate in PEM format") from None
     if cert:
         try:
             context.load_cert_chain(cert, key or None)
         except ssl.SSLError as error:
-            what = f"{str(cert)!r} has no certificate with a key that fits"
+            what = f"{str(cert)!r} must contain a certificate with a matching key"
             raise ValueError(f"{what} ({error.reason})") from None
     return context
 
 
-def _refused(error: ssl.SSLError) -> tuple[str, str]:
-    """Why a connection with TLS did not come about, and what to try."""
+def _explain_tls_error(error: ssl.SSLError) -> tuple[str, str]:
+    """Return the reason for a failed TLS handshake, and a hint for fixing it."""
     if isinstance(error, ssl.SSLCertVerificationError):
         text = error.verify_message.rstrip(".")
-        remedy = "--ca FILE with its authority" if "issuer" in text or "self-signed" in text else ""
-        remedy = "a new certificate in the file of its http_cert" if "expired" in text else remedy
-        return f"its certificate is refused: {text}", remedy
+        remedy = "pass its CA with --ca FILE" if "issuer" in text or "self-signed" in text else ""
+        remedy = "renew the certificate in the agent's http_cert" if "expired" in text else remedy
+        return f"cannot verify the agent's certificate: {text}", remedy
     reason = (error.reason or str(error)).replace("_", " ").lower()
     if "alert" in reason and ("certificate" in reason or "unknown ca" in reason):
-        return f"it refuses this client: {reason}", "--cert and --key with a certificate it trusts"
+        return f"the agent rejected this client: {reason}", "pass a trusted --cert and --key"
     if error.reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "RECORD_LAYER_FAILURE"):
-        return "it has no TLS", "http://"
+        return "the agent does not use TLS", "use http://"
     return reason, ""
 
 
 class UnixConnection(http.client.HTTPConnection):
-    """HTTP over a Unix socket."""
+    """An HTTP connection over a Unix socket."""
 
     def __init__(self, path: str, timeout: float) -> None:
         super().__init__("localhost", timeout=timeout)
         self.path = path
 
     def connect(self) -> None:
-        """Connect to the path instead of a host."""
+        """Connect to the socket path instead of a TCP address."""
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock.settimeout(self.timeout)
         self.sock.connect(self.path)

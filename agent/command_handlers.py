@@ -1,9 +1,9 @@
-"""Runs the commands with which an operator answers queries and events.
+"""Runs the commands that an operator configured with `--on-query` and `--on-event`.
 
-A command gets the topic, the payload and the name of the member that sent it in its environment,
-and the payload on standard input too. What it prints is the answer to a query. It runs without a
-shell. No command holds up the agent: how long it runs, how much is kept of what it prints, and how
-many messages wait for it is limited.
+A command runs without a shell. It receives the topic, the payload and the sender's name in
+environment variables, and also the payload on standard input. For a query, its output becomes the
+response. The run time, the captured output and the number of queued messages are all limited, so a
+command cannot block the agent.
 """
 
 from __future__ import annotations
@@ -29,56 +29,58 @@ from coterie.node.node import Node
 
 log = logging.getLogger("coterie")
 
-EVENTS_MAX = 256
-"""Events of one topic that wait for its command; further ones are dropped."""
+MAX_QUEUED_EVENTS = 256
+"""Maximum number of events per topic that wait for their command. Further events are dropped."""
 
-QUERIES_MAX = 16
-"""Queries of one topic that are being answered; further ones are declined."""
+MAX_QUERIES_PER_TOPIC = 16
+"""Maximum number of pending queries per topic. Further queries are declined."""
 
-ALL_QUERIES_MAX = 48
-"""The same for all topics. A node answers 64 queries at a time, and some are about the cluster."""
+MAX_TOTAL_QUERIES = 48
+"""Maximum number of pending queries across all topics. A node handles 64 queries at a time, and the
+remainder is reserved for internal queries.
+"""
 
-TOGETHER = 4
-"""Commands that answer queries of one topic at the same time."""
+MAX_CONCURRENT_COMMANDS = 4
+"""Maximum number of commands that run concurrently for the queries of one topic."""
 
 
 def missing(config: Config) -> list[LogMessage]:
-    """A sentence for each command that cannot be run as things are."""
-    sentences = []
+    """Return a warning for each configured command that is missing or not executable."""
+    warnings = []
     for setting, commands in (("on_query", config.on_query), ("on_event", config.on_event)):
         for topic, line in commands.items():
             program = shlex.split(line)[0]
             if shutil.which(program) is None:
-                why = "is not executable" if Path(program).is_file() else "is not there"
+                why = "is not executable" if Path(program).is_file() else "was not found"
                 path = os.environ.get("PATH", os.defpath)
-                where = Path(program).absolute() if "/" in program else f"PATH={path}"
-                command = f"{program!r} for {topic!r} {why} ({where})"
+                location = Path(program).absolute() if "/" in program else f"PATH={path}"
+                command = f"{program!r} for {topic!r} {why} ({location})"
                 event = log_event("command.missing", command=command)
-                sentences.append(LogMessage(f"{setting}: the command {command}", event))
-    return sentences
+                warnings.append(LogMessage(f"{setting}: the command {command}", event))
+    return warnings
 
 
-class Handlers:
-    """The commands of one agent, which is reached at `http`."""
+class CommandHandlers:
+    """Runs the commands of one agent. `http` is the address at which commands reach the agent."""
 
     def __init__(self, node: Node, http: str) -> None:
         self._node = node
         self._http = http
-        self._limits: dict[str, trio.CapacityLimiter] = {}
-        self._answered: set[str] = set()
-        """The topics of queries that have a command."""
-        self._queries = Counter[str]()
-        """Queries that are being answered, by topic."""
-        self._full: set[str] = set()
-        """Topics of which queries were declined since the last time when none was open."""
+        self._limiters: dict[str, trio.CapacityLimiter] = {}
+        self._query_topics: set[str] = set()
+        """The topics for which a query handler is registered."""
+        self._pending_queries = Counter[str]()
+        """The number of running or waiting queries per topic."""
+        self._overloaded_topics: set[str] = set()
+        """Topics that have declined a query since they were last idle. Each overload is logged
+        once.
+        """
         self._runs: set[Run] = set()
-        self._ending = False
+        self._is_stopping = False
 
     async def run(self) -> None:
-        """Answer queries, and run a command for each event, until the node has left. Each event
-        that has a command goes into the queue of its topic.
-        """
-        self.follow_settings()
+        """Handle queries and events until the node leaves. Each event topic has its own queue."""
+        self.apply_settings()
         queues: dict[str, trio.MemorySendChannel[tuple[UserEvent, str]]] = {}
         dropped = Counter[str]()
         events = self._node.broadcasts()
@@ -88,88 +90,95 @@ class Handlers:
                 if not isinstance(event, UserEvent):
                     if commands:
                         log.warning(
-                            "up to %d events are lost to the commands",
+                            "up to %d events were lost before their commands could run",
                             event.missed,
                             extra=log_event("broadcast.lost", "count"),
                         )
                 elif event.topic in commands:
                     if event.topic not in queues:
-                        queue = trio.open_memory_channel[tuple[UserEvent, str]](EVENTS_MAX)
-                        queues[event.topic], waiting = queue
-                        nursery.start_soon(self._work_off, waiting, dropped)
+                        queue = trio.open_memory_channel[tuple[UserEvent, str]](MAX_QUEUED_EVENTS)
+                        queues[event.topic], receiver = queue
+                        nursery.start_soon(self._process_events, receiver, dropped)
                     try:
                         queues[event.topic].send_nowait((event, commands[event.topic]))
                     except trio.WouldBlock:
                         if not dropped[event.topic]:
-                            text = "events about %r are dropped: %d wait for the command"
+                            text = "dropping events on topic %r: %d are already queued"
                             log.warning(
                                 text,
                                 event.topic,
-                                EVENTS_MAX,
+                                MAX_QUEUED_EVENTS,
                                 extra=log_event("broadcast.dropping", "topic", "waiting"),
                             )
                         dropped[event.topic] += 1
 
-    def follow_settings(self) -> None:
-        """Answer queries about the topics that have a command now, and no others."""
+    def apply_settings(self) -> None:
+        """Register and unregister query handlers to match the current `on_query` setting."""
         topics = set(self._node.config.on_query)
-        for topic in self._answered - topics:
+        for topic in self._query_topics - topics:
             self._node.answer(topic, None)
-        for topic in topics - self._answered:
-            self._node.answer(topic, self._answer)
-            self._limits.setdefault(topic, trio.CapacityLimiter(TOGETHER))
-        self._answered = topics
+        for topic in topics - self._query_topics:
+            self._node.answer(topic, self._handle_query)
+            self._limiters.setdefault(topic, trio.CapacityLimiter(MAX_CONCURRENT_COMMANDS))
+        self._query_topics = topics
 
-    def end(self) -> None:
-        """Start no further command, and end those that run: with SIGTERM, and after `GRACE` with
-        SIGKILL.
+    def stop(self) -> None:
+        """Start no further commands, and terminate the running commands.
+
+        Each command receives SIGTERM, and then SIGKILL after a grace period.
         """
-        self._ending = True
+        self._is_stopping = True
         for run in self._runs:
-            run.give_up("was ended, because the agent leaves")
+            run.give_up("was terminated because the agent is shutting down")
 
-    async def _answer(self, question: Question) -> str | dict[str, str]:
-        """Answer a query with what its command prints, or decline it at once if many wait."""
+    async def _handle_query(self, question: Question) -> str | dict[str, str]:
+        """Respond to a query with its command's output, or decline if too many are pending."""
         topic, line = question.topic, self._node.config.on_query[question.topic]
-        if self._queries[topic] >= QUERIES_MAX or self._queries.total() >= ALL_QUERIES_MAX:
-            if topic not in self._full:
-                self._full.add(topic)
+        if (
+            self._pending_queries[topic] >= MAX_QUERIES_PER_TOPIC
+            or self._pending_queries.total() >= MAX_TOTAL_QUERIES
+        ):
+            if topic not in self._overloaded_topics:
+                self._overloaded_topics.add(topic)
                 log.warning(
-                    "queries about %r are declined: too many wait for the command",
+                    "declining queries on topic %r: too many are pending",
                     topic,
                     extra=log_event("query.declined", "topic"),
                 )
-            return {"error": "declined: too many queries wait for the command"}
-        self._queries[topic] += 1
+            return {"error": "declined: too many queries are pending"}
+        self._pending_queries[topic] += 1
         try:
-            async with self._limits[topic]:
+            async with self._limiters[topic]:
                 run = Run(line, answers=True)
-                await self._carry_out(run, question.asker, topic, question.payload)
+                await self._run_command(run, question.asker, topic, question.payload)
                 return run.answer
         finally:
-            self._queries[topic] -= 1
-            if not self._queries[topic]:
-                self._full.discard(topic)
+            self._pending_queries[topic] -= 1
+            if not self._pending_queries[topic]:
+                self._overloaded_topics.discard(topic)
 
-    async def _work_off(
-        self, waiting: trio.MemoryReceiveChannel[tuple[UserEvent, str]], dropped: Counter[str]
+    async def _process_events(
+        self, receiver: trio.MemoryReceiveChannel[tuple[UserEvent, str]], dropped: Counter[str]
     ) -> None:
-        """Run the command of a topic for one event after the other: that which it had then."""
-        async for event, line in waiting:
+        """Run the commands for one topic's events sequentially.
+
+        Each event uses the command that was configured when the event arrived.
+        """
+        async for event, line in receiver:
             if count := dropped.pop(event.topic, 0):
                 log.warning(
-                    "%d events about %r were dropped",
+                    "dropped %d events on topic %r",
                     count,
                     event.topic,
                     extra=log_event("broadcast.dropped", "count", "topic"),
                 )
             run = Run(line, answers=False)
-            await self._carry_out(run, event.origin, event.topic, event.payload)
+            await self._run_command(run, event.origin, event.topic, event.payload)
 
-    async def _carry_out(self, run: Run, origin: str, topic: str, payload: Any) -> None:
-        """Run a command for a message, and log what goes wrong."""
-        if self._ending:
-            run.give_up("was not started, because the agent leaves")
+    async def _run_command(self, run: Run, origin: str, topic: str, payload: Any) -> None:
+        """Run the command for a query or event, and log a warning if it fails."""
+        if self._is_stopping:
+            run.give_up("was not started because the agent is shutting down")
             return
         text = "" if payload is None else payload
         if not isinstance(text, str):
@@ -187,15 +196,15 @@ class Handlers:
         finally:
             self._runs.discard(run)
             if run.fault:
-                last = printable(run.errors.last.decode(errors="replace").strip())
+                stderr_tail = printable(run.errors.last.decode(errors="replace").strip())
                 log.warning(
-                    "the command `%s` for the %s %r of %s %s%s",
+                    "the command `%s` for the %s %r from %s %s%s",
                     printable(run.line),
                     "query" if run.answers else "event",
                     topic,
                     printable(origin),
                     run.fault,
-                    last and f": {last}",
+                    stderr_tail and f": {stderr_tail}",
                     extra=log_event(
                         "command.failed", "command", "kind", "topic", "member", "reason", "output"
                     ),

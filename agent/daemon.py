@@ -1,11 +1,13 @@
-"""The daemon: a `Node` and its HTTP server in one trio nursery, until a signal or a leave.
+"""The agent's main program: runs a `Node` and its HTTP server until the node leaves the cluster.
 
-What answers requests is imported once the node is ready, or with the first request: many agents
-that start at once become members sooner. Nothing is imported later, since an upgrade may remove the
-files. An error there is logged and tried again, and never ends the node.
+The HTTP server is imported only when the node is ready or the first client connects. Importing is
+CPU-bound, so deferring it lets many agents that start together join the cluster sooner. At that
+point the agent imports everything that it may ever need, because a package upgrade can remove the
+files of a running agent. A failure in the server is logged and retried, and never stops the node.
 
-The first SIGTERM or SIGINT leaves the cluster gracefully, which is bounded to seconds; `signals`
-has the rest. Whatever is written to stderr goes through a thread (`log_stream`).
+The first SIGTERM or SIGINT starts a graceful leave, which takes a few seconds at most; see
+`process/signals.py` for details. All output to stderr goes through a background thread
+(`process/log_stream.py`).
 """
 
 from __future__ import annotations
@@ -25,13 +27,13 @@ import trio
 from coterie.agent import discovery_listeners as interfaces
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.access.tokens import TokenFile
-from coterie.agent.command_handlers import Handlers, missing
+from coterie.agent.command_handlers import CommandHandlers, missing
 from coterie.agent.discovery_listeners import Interfaces
 from coterie.agent.process.listeners import Listeners, opened
-from coterie.agent.process.log_format import FORMATS, RECENT, JsonFormat
-from coterie.agent.process.log_stream import LogStream, PrintedLines
-from coterie.agent.process.memory import settle, share_heap
-from coterie.agent.process.reloading import Reloading
+from coterie.agent.process.log_format import FORMATTERS, RECENT, JsonFormatter
+from coterie.agent.process.log_stream import JsonStderr, LogStream
+from coterie.agent.process.memory import release_import_memory, use_single_malloc_arena
+from coterie.agent.process.reloading import ConfigReloader
 from coterie.agent.process.signals import Signals, Terminal
 from coterie.agent.process.systemd import Supervisor
 from coterie.gossip import Address, MemberEvent, NameConflict
@@ -55,123 +57,142 @@ MEMBER_EVENTS = {
     "MemberUpdated": log_event("member.updated", "member", "address"),
 }
 
-SERVER = ("starlette", "httptools", "h2")
-"""Packages that an agent needs for its HTTP server, and a `Node` does not."""
+SERVER_PACKAGES = ("starlette", "httptools", "h2")
+"""Packages that the HTTP server needs in addition to the dependencies of `Node`."""
 
-LATER = ("coterie.agent.grpc.dispatch", "coterie.node.discovery.check_runners", "h11")
-"""What is otherwise imported when it is first used."""
+LAZY_MODULES = ("coterie.agent.grpc.dispatch", "coterie.node.discovery.check_runners", "h11")
+"""Modules that would otherwise be imported on first use."""
 
-IMPORTING = trio.CapacityLimiter(1)
-"""A thread of its own: those that all share may wait for a name server."""
+IMPORT_LIMITER = trio.CapacityLimiter(1)
+"""A dedicated thread for imports, because DNS lookups may have exhausted trio's default limiter."""
 
-LAST_LINES = 1.0
-"""Seconds that a process which ends waits for its last lines to be written."""
+LOG_DRAIN_TIMEOUT_SECONDS = 1.0
+"""Maximum time that an exiting process waits for its remaining log lines to be written."""
 
-READINESS_SECONDS = 0.25
-"""Seconds without a datagram after which is looked whether the agent is ready."""
+READINESS_POLL_SECONDS = 0.25
+"""Interval between readiness checks while no datagrams arrive."""
 
-NAMED_WITHIN = 2.0
-"""Seconds that an agent without a name of its own waits for other members before it tells its name:
-mostly ten times as long as they take."""
+AUTO_NAME_TIMEOUT_SECONDS = 2.0
+"""Maximum time that an automatically named agent waits for other members before it logs its name.
+This is about ten times the usual response time.
+"""
 
 SERVER_RETRY = 10.0
-"""Seconds after which a server that could not be imported, or has failed, is started again."""
+"""Delay in seconds before the HTTP server is restarted after an import error or a crash."""
 
 
-def run(config: Config, read: Callable[[], Config] | None = None) -> None:
-    """Run an agent until it has left. `read` reads the settings again, after SIGHUP.
+def run(config: Config, read_config: Callable[[], Config] | None = None) -> None:
+    """Run an agent until it leaves the cluster.
 
-    `StartError` when a port or a directory cannot be used, `DiskError` when the state cannot be
-    saved any more, `ModuleNotFoundError` when the extra with the HTTP server is not installed.
+    Args:
+        config: The initial configuration.
+        read_config: Returns the current configuration. Called on SIGHUP.
+
+    Raises:
+        StartError: A port or a directory cannot be used.
+        DiskError: The state can no longer be saved.
+        ModuleNotFoundError: The extra that provides the HTTP server is not installed.
     """
-    assert config.http is not None, "an agent has an HTTP address"
-    for name in SERVER:
+    assert config.http is not None, "an agent must have an HTTP address"
+    for name in SERVER_PACKAGES:
         if find_spec(name) is None:
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
-    share_heap()
-    signals, ended = Signals(say_last), False
-    signals.take()
+    use_single_malloc_arena()
+    signals, exited_cleanly = Signals(print_before_exit), False
+    signals.install()
     try:
-        with opened(config) as listeners, interfaces.opened(config) as discovery, traces(config):
-            reloading = Reloading(config, read or (lambda: config))
-            trio.run(serve_until_signal, config, listeners, signals, reloading, discovery)
-        ended = True
+        with (
+            opened(config) as listeners,
+            interfaces.opened(config) as discovery,
+            trace_export(config),
+        ):
+            reloader = ConfigReloader(config, read_config or (lambda: config))
+            trio.run(serve_until_signal, config, listeners, signals, reloader, discovery)
+        exited_cleanly = True
     except BaseExceptionGroup as group:
         errors = [*leaves(group)]
         if not all(isinstance(error, NodeError) for error in errors):
             raise
         raise errors[0] from None
     finally:
-        signals.release(ended=ended)
+        signals.release(exited_cleanly=exited_cleanly)
 
 
-def traces(config: Config) -> AbstractContextManager[None]:
-    """Send spans, if that is set; `StartError` when the packages for it are not installed."""
+def trace_export(config: Config) -> AbstractContextManager[None]:
+    """Return a context manager that exports spans if tracing is enabled.
+
+    Raises:
+        StartError: The OpenTelemetry packages are not installed.
+    """
     if not config.traces:
         return nullcontext()
     try:
-        from coterie.agent.diagnosis.agent_traces import exporting
+        from coterie.agent.diagnosis.agent_traces import export_spans
     except ModuleNotFoundError as error:
-        what, remedy = "traces cannot be sent", "pip install 'coterie[otel]'"
+        what, remedy = "cannot export traces", "run `pip install 'coterie[otel]'`"
         raise StartError(what, why=str(error), remedy=remedy) from None
-    return exporting(str(config.name))
+    return export_spans(str(config.name))
 
 
 def log_to_stderr(log_format: str = "text") -> None:
-    """Log one line an event, in this format. From now on, nothing that is written to stderr waits
-    for its reader, tracebacks and the last error included.
+    """Configure logging to write one line per event to stderr in `log_format`.
+
+    This also replaces `sys.stderr`, so that no output blocks on a slow reader, including tracebacks
+    and the final error message.
     """
-    form, stream, stderr = FORMATS[log_format](), sys.stderr, sys.__stderr__
+    formatter, stream, stderr = FORMATTERS[log_format](), sys.stderr, sys.__stderr__
     if stderr is not None and sys.stderr is stderr:
-        sys.stderr = stream = queue = LogStream(stderr.fileno(), stderr.encoding, form)
-        atexit.register(queue.drain, LAST_LINES)
-        if isinstance(form, JsonFormat):
-            sys.stderr, sys.excepthook = PrintedLines(queue, form), log_crash
+        sys.stderr = stream = queue = LogStream(stderr.fileno(), stderr.encoding, formatter)
+        atexit.register(queue.drain, LOG_DRAIN_TIMEOUT_SECONDS)
+        if isinstance(formatter, JsonFormatter):
+            sys.stderr, sys.excepthook = JsonStderr(queue, formatter), log_crash
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(form)
+    handler.setFormatter(formatter)
     log.removeFilter(NAMES)
     logging.basicConfig(level=logging.INFO, handlers=[handler, RECENT])
 
 
 def log_crash(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """Log an error that ends the process, with its traceback in the same line."""
+    """Log an uncaught exception as a single record that includes the traceback."""
     log.critical(
-        "the agent has ended, because of an error in it",
+        "the agent crashed with an internal error",
         exc_info=(kind, error, trace),
         extra=log_event("agent.crashed"),
     )
 
 
-def say_last(text: str) -> None:
-    """Write a line just before the process ends without its usual steps."""
+def print_before_exit(text: str) -> None:
+    """Print a message and flush it, for a process that is about to exit without cleanup."""
     print(f"coterie: {text}", file=sys.stderr)
-    if isinstance(sys.stderr, LogStream | PrintedLines):
-        sys.stderr.drain(LAST_LINES)
+    if isinstance(sys.stderr, LogStream | JsonStderr):
+        sys.stderr.drain(LOG_DRAIN_TIMEOUT_SECONDS)
 
 
 async def serve_until_signal(
     config: Config,
     listeners: Listeners,
     signals: Signals,
-    reloading: Reloading,
+    reloader: ConfigReloader,
     discovery: Interfaces | None = None,
 ) -> None:
-    """Run `serve`, and end it at a signal. A start that still waits, for example for a name server,
-    is given up: nobody knows this member yet.
+    """Run `serve`, and shut down when a signal arrives.
+
+    If the node is still starting, for example while it waits for DNS, startup is cancelled. No
+    graceful leave is needed then, because no other member knows this member yet.
     """
     stop, started = trio.Event(), trio.Event()
     async with trio.open_nursery() as nursery:
 
-        def leave(why: str, number: signal.Signals) -> None:
-            text = why if started.is_set() else f"{why} before the start was complete"
+        def leave(reason: str, signum: signal.Signals) -> None:
+            text = reason if started.is_set() else f"{reason} before startup completed"
             log.info("%s", text, extra=log_event("agent.signalled"))
-            signals.leave(number)
+            signals.begin_shutdown(signum)
             stop.set()
             if not started.is_set():
                 nursery.cancel_scope.cancel()
 
-        nursery.start_soon(until_left, watch_signals, signals, leave, reloading.reload)
-        await serve(config, listeners, stop, started, reloading, discovery)
+        nursery.start_soon(run_until_left, watch_signals, signals, leave, reloader.reload)
+        await serve(config, listeners, stop, started, reloader, discovery)
         nursery.cancel_scope.cancel()
 
 
@@ -180,11 +201,18 @@ async def serve(
     listeners: Listeners,
     stop: trio.Event | None = None,
     started: trio.Event | None = None,
-    reloading: Reloading | None = None,
+    reloader: ConfigReloader | None = None,
     discovery: Interfaces | None = None,
 ) -> None:
-    """Be a member and answer HTTP, until `stop` is set or ``POST /v1/leave``. `started` is set once
-    there is something to leave. `reloading` may change the settings.
+    """Run a node and serve HTTP until `stop` is set or a client sends ``POST /v1/leave``.
+
+    Args:
+        config: The agent's configuration.
+        listeners: The listening sockets for the HTTP API.
+        stop: Set this event to leave the cluster and return.
+        started: This event is set once the node has started and must leave gracefully.
+        reloader: Applies configuration changes to the running node.
+        discovery: The listening sockets for DNS and the Consul API.
     """
     certificates = None
     if config.http_cert is not None:
@@ -197,43 +225,47 @@ async def serve(
     exposed = listeners.http is not None and not is_loopback(listeners.http.getsockname()[0])
     if certificates is None and exposed:
         log.warning(
-            "tokens and data pass the network as they are; try: --http-cert",
+            "HTTP tokens and data are sent unencrypted; try: enable TLS with --http-cert",
             extra=log_event("http.unencrypted"),
         )
     stop, left = trio.Event() if stop is None else stop, trio.Event()
-    supervisor = Supervisor()
-    node, kind_of_handlers = Node(config), Handlers
+    notifier = Supervisor()
+    node, handlers_class = Node(config), CommandHandlers
     if config.audit is not None:
         from coterie.agent.auditing.log import audit_at
 
         inner.on_erase(node, audit_at(config.audit).forget)
     if config.traces:
-        from coterie.agent.diagnosis.agent_traces import TracedHandlers
+        from coterie.agent.diagnosis.agent_traces import TracedCommandHandlers
 
-        kind_of_handlers = TracedHandlers
-    events = node.events()  # before the start, so that the first events are logged too
+        handlers_class = TracedCommandHandlers
+    # Subscribe before the node starts, so that the first events are logged too.
+    events = node.events()
     async with node, trio.open_nursery() as nursery:
         if started is not None:
             started.set()
-        nursery.start_soon(until_left, log_events, events, node, supervisor)
-        nursery.start_soon(until_left, log_readiness, node, supervisor)
-        nursery.start_soon(supervisor.reassure)
-        handlers = kind_of_handlers(node, listeners.for_commands(scheme))
-        nursery.start_soon(until_left, handlers.run)
+        nursery.start_soon(run_until_left, log_events, events, node, notifier)
+        nursery.start_soon(run_until_left, log_readiness, node, notifier)
+        nursery.start_soon(notifier.run_watchdog)
+        handlers = handlers_class(node, listeners.url_for_commands(scheme))
+        nursery.start_soon(run_until_left, handlers.run)
         if discovery is not None:
-            nursery.start_soon(until_left, discovery.serve, node, certificates)
-        if reloading is not None:
-            reloading.begin(node, handlers)
-        waiting = trio.CancelScope()
+            nursery.start_soon(run_until_left, discovery.serve, node, certificates)
+        if reloader is not None:
+            reloader.attach(node, handlers)
+        connection_wait = trio.CancelScope()
 
-        async def answer() -> None:
-            # When the node fails, as with its disk, clients that wait still get an answer.
+        async def run_http_server() -> None:
+            # The shield lets waiting clients get a response if the node fails, for example with a
+            # disk error.
             with trio.CancelScope(shield=True):
-                with waiting:
-                    await listeners.first_call()
+                with connection_wait:
+                    await listeners.wait_for_connection()
                 while not left.is_set():
                     try:
-                        serve_http = await trio.to_thread.run_sync(import_server, limiter=IMPORTING)
+                        serve_http = await trio.to_thread.run_sync(
+                            import_server, limiter=IMPORT_LIMITER
+                        )
                         await serve_http(
                             node,
                             url,
@@ -245,7 +277,7 @@ async def serve(
                         )
                     except Exception:
                         log.exception(
-                            "HTTP is not answered; trying again in %g s",
+                            "the HTTP server failed; retrying in %g s",
                             SERVER_RETRY,
                             extra=log_event("http.failed", "seconds"),
                         )
@@ -254,40 +286,45 @@ async def serve(
 
         if listeners.http is not None and listeners.local is not None:
             log.info(
-                "HTTP is answered at %s too",
+                "also serving HTTP at %s",
                 listeners.local_url,
                 extra=log_event("http.listening", "http"),
             )
         if listeners.health is not None:
-            probed = Address(*listeners.health.getsockname()[:2])
+            health_address = Address(*listeners.health.getsockname()[:2])
             log.info(
-                "probes are answered at http://%s",
-                probed,
+                "serving health probes at http://%s",
+                health_address,
                 extra=log_event("http.listening", "http"),
             )
         async with trio.open_nursery() as http:
-            http.start_soon(answer)
+            http.start_soon(run_http_server)
             if isinstance(config.name, HostName) and config.join:
-                nursery.start_soon(until_left, say_ready_by_name, node, url, supervisor)
+                nursery.start_soon(run_until_left, announce_ready_once_named, node, url, notifier)
             else:
-                say_ready(node, url, supervisor)
+                announce_ready(node, url, notifier)
             try:
                 await stop.wait()
                 log.info("leaving", extra=log_event("agent.leaving"))
-                supervisor.stopping()
-                handlers.end()
+                notifier.stopping()
+                handlers.stop()
             finally:
                 with trio.CancelScope(shield=True):
-                    await node.leave()  # the HTTP server still runs: /readyz is 503 now
-                    left.set()  # it ends in order: readers of streams can tell a leave from a crash
-                    waiting.cancel()
+                    # The HTTP server keeps running during the leave, and /readyz returns 503.
+                    await node.leave()
+                    # Stop the server gracefully, so that stream clients can distinguish a leave
+                    # from a crash.
+                    left.set()
+                    connection_wait.cancel()
         nursery.cancel_scope.cancel()
     log.info("left", extra=log_event("agent.left"))
 
 
-async def until_left(work: Callable[..., Awaitable[None]], *args: object) -> None:
-    """Do something beside a member, for as long as that is one. A task may begin, or look at the
-    node once more, when it has just left; others of its group were cancelled by then.
+async def run_until_left(work: Callable[..., Awaitable[None]], *args: object) -> None:
+    """Run a background task, and ignore the `NodeClosed` that it may raise after the node leaves.
+
+    A task can start, or access the node once more, just after the leave. The exception may be part
+    of a group, because the task's siblings are being cancelled at the same time.
     """
     try:
         await work(*args)
@@ -295,19 +332,21 @@ async def until_left(work: Callable[..., Awaitable[None]], *args: object) -> Non
         pass
 
 
-async def say_ready_by_name(node: Node, url: str, supervisor: Supervisor) -> None:
-    """`say_ready`, when the others have taken in this agent: without a name of its own, it has
-    another one by then if they have that of this machine.
+async def announce_ready_once_named(node: Node, url: str, notifier: Supervisor) -> None:
+    """Call `announce_ready` once the cluster has admitted this agent, or after a timeout.
+
+    An agent without a configured name uses its host name, and renames itself if another member
+    already has that name. Waiting ensures that the log shows the final name.
     """
-    with trio.move_on_after(NAMED_WITHIN):
+    with trio.move_on_after(AUTO_NAME_TIMEOUT_SECONDS):
         while not node.readiness.ready:
-            await inner.news(node, READINESS_SECONDS)
+            await inner.news(node, READINESS_POLL_SECONDS)
     if node.phase == "running":
-        say_ready(node, url, supervisor)
+        announce_ready(node, url, notifier)
 
 
-def say_ready(node: Node, url: str, supervisor: Supervisor) -> None:
-    """Tell in the log, and whoever supervises it, that the agent runs, and how it is reached."""
+def announce_ready(node: Node, url: str, notifier: Supervisor) -> None:
+    """Log the agent's name and addresses, and notify systemd that startup is complete."""
     log.info(
         "ready: name=%s gossip=%s http=%s",
         node.name,
@@ -315,79 +354,83 @@ def say_ready(node: Node, url: str, supervisor: Supervisor) -> None:
         url,
         extra=log_event("agent.started", "member", "address", "http"),
     )
-    supervisor.ready()
+    notifier.ready()
 
 
 def import_server() -> Callable[..., Awaitable[None]]:
-    """Import all that an agent may need from now on, and return `serve_http`."""
+    """Import every module that the agent may need later, and return `serve_http`."""
     from coterie.agent.server.application import serve_http
 
-    for name in LATER:
-        with suppress(ModuleNotFoundError):  # of an extra that is not installed
+    for name in LAZY_MODULES:
+        # The module may belong to an extra that is not installed.
+        with suppress(ModuleNotFoundError):
             import_module(name)
-    settle()
+    release_import_memory()
     return serve_http
 
 
 async def watch_signals(
     signals: Signals, leave: Callable[[str, signal.Signals], None], reload: Callable[[], None]
 ) -> None:
-    """Call `leave` with the reason at the first SIGTERM or SIGINT, or when the terminal was closed
-    in which the agent was started; and `reload` at any other SIGHUP.
+    """Dispatch signals until it is time to leave.
+
+    Calls `leave` with the reason on the first SIGTERM or SIGINT, or when the agent's terminal is
+    closed. Calls `reload` on any SIGHUP that was not caused by closing the terminal.
     """
     terminal = Terminal()
     async with trio.open_nursery() as nursery:
 
-        async def watch_terminal() -> None:
-            await terminal.closed()
+        async def leave_when_terminal_closes() -> None:
+            await terminal.wait_closed()
             leave("the terminal was closed", signal.SIGHUP)
             nursery.cancel_scope.cancel()
 
         if not signals.outlives_terminal:
-            nursery.start_soon(watch_terminal)
-        while (number := await signals.next()) == signal.SIGHUP:
+            nursery.start_soon(leave_when_terminal_closes)
+        while (signum := await signals.next()) == signal.SIGHUP:
             if not signals.outlives_terminal and await terminal.was_closed():
-                leave("SIGHUP: the terminal was closed", number)
+                leave("SIGHUP: the terminal was closed", signum)
                 break
             reload()
         else:
-            leave(number.name, number)
+            leave(signum.name, signum)
         nursery.cancel_scope.cancel()
 
 
-async def log_readiness(node: Node, supervisor: Supervisor) -> None:
-    """Log a line when `/readyz` is 200 for the first time. From then on, the files of the package
-    are not needed.
+async def log_readiness(node: Node, notifier: Supervisor) -> None:
+    """Log a line when `/readyz` first returns 200.
+
+    After that line, the agent no longer needs the files of its package.
     """
     while not node.readiness.ready:
-        supervisor.status(readiness_text(node))
-        await inner.news(node, READINESS_SECONDS)
-    with suppress(Exception):  # the first request tries again, and logs it
-        await trio.to_thread.run_sync(import_server, limiter=IMPORTING)
+        notifier.status(readiness_text(node))
+        await inner.news(node, READINESS_POLL_SECONDS)
+    # If the import fails, the first request retries it and logs the error.
+    with suppress(Exception):
+        await trio.to_thread.run_sync(import_server, limiter=IMPORT_LIMITER)
     log.info("%s", readiness_text(node), extra=log_event("agent.ready"))
-    supervisor.status(readiness_text(node))
+    notifier.status(readiness_text(node))
 
 
 def readiness_text(node: Node) -> str:
-    """What `/readyz` answers, with the reason."""
+    """Describe the current status of `/readyz`, including the reason."""
     ready, reason = node.readiness.ready, node.readiness.reason
     return f"/readyz is {200 if ready else 503}{f': {reason}' if reason else ''}"
 
 
-async def log_events(events: EventReader[MemberEvent], node: Node, supervisor: Supervisor) -> None:
-    """Log a line for each membership event, and tell whoever supervises this agent when it is alone
-    no longer.
-    """
+async def log_events(events: EventReader[MemberEvent], node: Node, notifier: Supervisor) -> None:
+    """Log each membership event, and refresh the systemd status, which depends on the members."""
     async for event in events:
         if node.readiness.ready:
-            supervisor.status(readiness_text(node))
+            notifier.status(readiness_text(node))
         if isinstance(event, Lagged):
             log.warning(
-                "%d membership events were not logged: too many at once",
+                "%d membership events were not logged because they arrived too quickly",
                 event.missed,
                 extra=log_event("log.gap", "count"),
             )
-        elif not isinstance(event, NameConflict):  # the node logs that itself
+        # The node logs name conflicts itself.
+        elif not isinstance(event, NameConflict):
             member = event.member
             kind = type(event).__name__
             log.info(f"{kind}: %s at %s", member.name, member.address, extra=MEMBER_EVENTS[kind])

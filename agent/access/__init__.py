@@ -1,1 +1,1 @@
-"""Who may ask an agent: tokens, certificates, and no web pages of others."""
+"""Access control for the agent's APIs: bearer tokens, TLS certificates and origin checks."""

@@ -1,7 +1,7 @@
-"""The certificate of an agent's HTTP servers, and those that they ask of their clients.
+"""TLS for the agent's HTTP servers: the server certificate and optional client authentication.
 
-The files are read again when one of them has changed, so a renewal needs no restart. Connections
-that are open go on with what they began with.
+The certificate files are reloaded when any of them changes, so a renewal does not require a
+restart. Open connections keep the certificate that they were established with.
 """
 
 from __future__ import annotations
@@ -19,145 +19,156 @@ from pathlib import Path
 
 import trio
 
-from coterie.agent.access.tokens import Stamp, stamp
+from coterie.agent.access.tokens import FileStamp, file_stamp
 from coterie.node.errors import ConfigError
 from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
-SOON = 14 * 86400
-"""Seconds before the end of a certificate, from which on the log warns of it."""
+EXPIRY_WARNING_SECONDS = 14 * 86400
+"""How long before a certificate expires the agent logs a warning."""
 
-PROTOCOLS = ["h2", "http/1.1"]
-"""What the server speaks, by ALPN: the first that the client offers as well. Proxies in Go offer
-both, and send gRPC over what they get.
+ALPN_PROTOCOLS = ["h2", "http/1.1"]
+"""Protocols offered through ALPN, in order of preference. HTTP/2 comes first because proxies
+written in Go offer both, and then send gRPC over whichever protocol was negotiated.
 """
 
-HANDSHAKE_SECONDS = 10.0
-"""Seconds in which the handshake of TLS has to end."""
+HANDSHAKE_TIMEOUT_SECONDS = 10.0
 
 HANDSHAKE = b"\x16"
-"""The first byte of a client that speaks TLS: the type of a record (RFC 8446, section 5.1)."""
+"""The first byte that a TLS client sends: the handshake record type (RFC 8446, section 5.1)."""
 
-FAREWELL_SECONDS = 0.1
-"""Seconds for the last word of TLS, which a client that stands still may not take."""
+CLOSE_TIMEOUT_SECONDS = 0.1
+"""Maximum time to spend sending the final TLS alert, which a stalled client may never read."""
 
 
 class Certificates:
-    """The TLS settings of a server. `ConfigError` when they cannot be used at the start."""
+    """The TLS configuration of a server, reloaded whenever its files change."""
 
     def __init__(
         self, cert: str | Path, key: str | Path | None, client_ca: str | Path | None
     ) -> None:
-        """Without `key`, it is in the file of `cert`. With `client_ca`, clients need a certificate
-        of one of these authorities.
+        """Load the certificate files.
+
+        Args:
+            cert: The PEM file with the server certificate.
+            key: The PEM file with the private key, or None if the key is in `cert`.
+            client_ca: If given, clients must present a certificate that is signed by one of the
+                certificate authorities in this file.
+
+        Raises:
+            ConfigError: A file is unreadable or invalid.
         """
         self._cert = Path(cert)
         self._key = None if key is None else Path(key)
         self._client_ca = None if client_ca is None else Path(client_ca)
-        self._stamps = self._look()
-        self._context = self._made()
+        self._stamps = self._current_stamps()
+        self._context = self._load_context()
 
     def context(self) -> ssl.SSLContext:
-        """The settings for the next connection. Files that cannot be used are no reason to stop:
-        one of them may be about to change too.
+        """Return the TLS context for the next connection, reloading the files if they changed.
+
+        If the reload fails, the previous context stays in use. This is normal during a renewal,
+        when the certificate has been replaced but the key has not.
         """
-        if (stamps := self._look()) != self._stamps:
+        if (stamps := self._current_stamps()) != self._stamps:
             self._stamps = stamps
             try:
-                self._context = self._made()
+                self._context = self._load_context()
             except ConfigError as error:
                 log.warning(
-                    "%s; the certificate as it was is used on",
+                    "%s; keeping the previous certificate",
                     error,
                     extra=log_event("certificate.refused", "reason"),
                 )
             else:
                 log.info(
-                    "%s: the certificate was read again",
+                    "reloaded the certificate from %s",
                     self._cert,
                     extra=log_event("certificate.read", "path"),
                 )
-        self._warn()
+        self._warn_about_expiry()
         return self._context
 
     @property
     def for_clients(self) -> bool:
-        """Whether clients need one too."""
+        """Whether clients must present a certificate."""
         return self._client_ca is not None
 
     def secure(self, stream: trio.SocketStream) -> trio.SSLStream[trio.SocketStream]:
-        """A connection that begins with the handshake of TLS."""
+        """Wrap an accepted connection in TLS, without performing the handshake yet."""
         return trio.SSLStream(stream, self.context(), server_side=True, https_compatible=True)
 
     def expiry(self) -> float:
-        """When the certificate expires that clients get now, in seconds since 1970."""
+        """Return the expiry time of the current certificate as a Unix timestamp."""
         self.context()
-        return self._ends
+        return self._not_after
 
-    def _look(self) -> list[Stamp]:
-        return [stamp(path) for path in (self._cert, self._key, self._client_ca) if path]
+    def _current_stamps(self) -> list[FileStamp]:
+        return [file_stamp(path) for path in (self._cert, self._key, self._client_ca) if path]
 
-    def _made(self) -> ssl.SSLContext:
-        """The settings from the files as they are."""
+    def _load_context(self) -> ssl.SSLContext:
+        """Build a TLS context from the files, or raise `ConfigError` if they are invalid."""
         cert, key = self._cert, self._key or self._cert
         setting = "http_cert" if self._key is None else "http_key"
-        text = read("http_cert", cert)
+        text = _read_file("http_cert", cert)
         if self._key is not None:
-            read("http_key", key)
+            _read_file("http_key", key)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.set_alpn_protocols(PROTOCOLS)
+        context.set_alpn_protocols(ALPN_PROTOCOLS)
         try:
-            context.load_cert_chain(cert, key, password=lambda: _refuse_password(setting, key))
+            context.load_cert_chain(cert, key, password=lambda: _reject_passphrase(setting, key))
         except ssl.SSLError as error:
             if error.reason == "KEY_VALUES_MISMATCH":
-                what = f"the key in {str(key)!r} does not fit the certificate in {str(cert)!r}"
+                what = f"the key in {str(key)!r} does not match the certificate in {str(cert)!r}"
                 raise ConfigError(setting, what) from None
-            what = f"{str(cert)!r} has no certificate with its key in PEM form"
+            what = f"{str(cert)!r} must contain a certificate and its key in PEM format"
             if self._key is not None:
-                what = f"{str(cert)!r} and {str(key)!r} are no certificate and its key in PEM form"
+                what = f"{str(cert)!r} and {str(key)!r} must be a PEM certificate and its key"
             raise ConfigError(setting, what, why=error.reason or "") from None
         if self._client_ca is not None:
-            read("http_client_ca", self._client_ca)
+            _read_file("http_client_ca", self._client_ca)
             try:
                 context.load_verify_locations(self._client_ca)
             except ssl.SSLError:
-                what = f"{str(self._client_ca)!r} has no certificate in PEM form"
+                what = f"{str(self._client_ca)!r} must contain a certificate in PEM format"
                 raise ConfigError("http_client_ca", what) from None
             context.verify_mode = ssl.CERT_REQUIRED
         if key.stat().st_mode & stat.S_IROTH:
             log.warning(
-                "%s: %s can be read by every user; try: chmod 600",
+                "%s: %s is world-readable; try: run `chmod 600` on the file",
                 setting,
                 key,
                 extra=log_event("certificate.key_exposed", "setting", "path"),
             )
-        begins, self._ends = validity(text)
-        if begins > time.time():
+        not_before, self._not_after = parse_validity(text)
+        if not_before > time.time():
             log.error(
-                "http_cert: the certificate in %s is valid from %s on",
+                "http_cert: the certificate in %s is not valid before %s",
                 cert,
-                date(begins),
+                format_date(not_before),
                 extra=log_event("certificate.early", "path", "date"),
             )
-        self._said = math.inf
-        self._warn()
+        self._warned_threshold = math.inf
+        self._warn_about_expiry()
         return context
 
-    def _warn(self) -> None:
-        """Say once of each certificate that it expires soon, and once that it has."""
-        left = self._ends - time.time()
-        stage = 0 if left < 0 else SOON
-        if left > SOON or stage >= self._said:
+    def _warn_about_expiry(self) -> None:
+        """Log once per certificate that it is about to expire, and once more when it has
+        expired.
+        """
+        remaining = self._not_after - time.time()
+        threshold = 0 if remaining < 0 else EXPIRY_WARNING_SECONDS
+        if remaining > EXPIRY_WARNING_SECONDS or threshold >= self._warned_threshold:
             return
-        self._said = stage
-        if left < 0:
-            text = "http_cert: the certificate in %s has expired on %s, so clients refuse it"
+        self._warned_threshold = threshold
+        if remaining < 0:
+            text = "http_cert: the certificate in %s expired on %s, so clients will reject it"
             log.error(
                 text,
                 self._cert,
-                date(self._ends),
+                format_date(self._not_after),
                 extra=log_event("certificate.expired", "path", "date"),
             )
         else:
@@ -165,53 +176,58 @@ class Certificates:
             log.warning(
                 text,
                 self._cert,
-                date(self._ends),
+                format_date(self._not_after),
                 extra=log_event("certificate.expiring", "path", "date"),
             )
 
 
 async def first_byte(stream: trio.SocketStream) -> bytes:
-    """What the client begins with, which stays to be read; nothing if it is silent or has gone."""
-    with trio.move_on_after(HANDSHAKE_SECONDS), suppress(OSError):
+    """Return the client's first byte without consuming it.
+
+    The result is empty if the client disconnects or sends nothing before the handshake timeout.
+    """
+    with trio.move_on_after(HANDSHAKE_TIMEOUT_SECONDS), suppress(OSError):
         return await stream.socket.recv(1, socket.MSG_PEEK)
     return b""
 
 
 async def has_shaken_hands(stream: trio.SSLStream[trio.SocketStream]) -> bool:
-    """Whether the handshake of TLS succeeds."""
+    """Perform the TLS handshake and return whether it succeeded."""
     try:
-        with trio.fail_after(HANDSHAKE_SECONDS):
+        with trio.fail_after(HANDSHAKE_TIMEOUT_SECONDS):
             await stream.do_handshake()
     except (trio.BrokenResourceError, trio.TooSlowError):
-        if alert := stream._outgoing.read():  # trio keeps to itself why it failed (as of 0.35)
+        # As of version 0.35, trio does not send the alert that explains the failure to the client.
+        if alert := stream._outgoing.read():
             with (
                 suppress(trio.BrokenResourceError, trio.ClosedResourceError),
-                trio.move_on_after(FAREWELL_SECONDS),
+                trio.move_on_after(CLOSE_TIMEOUT_SECONDS),
             ):
                 await stream.transport_stream.send_all(alert)
                 await stream.transport_stream.send_eof()
+                # Closing with unread input would reset the connection and discard the alert.
                 while await stream.transport_stream.receive_some():
-                    pass  # the system would reset the connection for what is left, and the alert
+                    pass
         return False
     return True
 
 
 async def close(stream: trio.SocketStream | trio.SSLStream[trio.SocketStream]) -> None:
-    """Close a connection. With TLS, tell the client that it is no break."""
+    """Close a connection. With TLS, send `close_notify` so that the client sees a clean close."""
     if isinstance(stream, trio.SSLStream):
-        with trio.CancelScope(deadline=trio.current_time() + FAREWELL_SECONDS, shield=True):
+        with trio.CancelScope(deadline=trio.current_time() + CLOSE_TIMEOUT_SECONDS, shield=True):
             await stream.aclose()
     await trio.aclose_forcefully(stream)
 
 
-def _refuse_password(setting: str, key: Path) -> str:
-    """Called for a key that is encrypted; without this, OpenSSL would ask at the terminal."""
-    remedy = f"openssl pkey -in {key} -out FILE"
-    raise ConfigError(setting, f"the key in {str(key)!r} has a passphrase", remedy=remedy)
+def _reject_passphrase(setting: str, key: Path) -> str:
+    """Reject an encrypted key. Without this callback, OpenSSL would prompt on the terminal."""
+    remedy = f"decrypt the key with `openssl pkey -in {key} -out FILE`"
+    raise ConfigError(setting, f"the key in {str(key)!r} must not have a passphrase", remedy=remedy)
 
 
-def read(setting: str, path: Path) -> str:
-    """The text of a file that a setting names."""
+def _read_file(setting: str, path: Path) -> str:
+    """Return the contents of `path`, or raise a `ConfigError` that names `setting`."""
     try:
         return path.read_bytes().decode(errors="replace")
     except (OSError, ValueError) as error:
@@ -219,32 +235,31 @@ def read(setting: str, path: Path) -> str:
         raise ConfigError(setting, f"cannot read {str(path)!r}", why=why) from None
 
 
-def date(seconds: float) -> str:
-    """A time since 1970 for a reader."""
+def format_date(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
-def validity(text: str) -> tuple[float, float]:
-    """From when and until when the first certificate in a PEM file is valid, in seconds since 1970.
+def parse_validity(text: str) -> tuple[float, float]:
+    """Return the validity period of the first certificate in PEM `text`, as Unix timestamps.
 
-    `ssl` tells this of the certificates of peers only.
+    The `ssl` module exposes these dates only for peer certificates, so the DER is parsed here.
     """
     begin, end = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
     pem = begin + text.partition(begin)[2].partition(end)[0] + end
-    (_, certificate), *_ = _parts(ssl.PEM_cert_to_DER_cert(pem))
-    (_, signed), *_ = _parts(certificate)
-    fields = [content for tag, content in _parts(signed) if tag != VERSION]
-    _serial, _algorithm, _issuer, valid, *_ = fields
-    (first, begins), (last, ends) = _parts(valid)
-    return _time(first, begins), _time(last, ends)
+    (_, certificate), *_ = _der_fields(ssl.PEM_cert_to_DER_cert(pem))
+    (_, tbs_certificate), *_ = _der_fields(certificate)
+    fields = [content for tag, content in _der_fields(tbs_certificate) if tag != VERSION_TAG]
+    _serial, _algorithm, _issuer, validity, *_ = fields
+    (not_before_tag, not_before), (not_after_tag, not_after) = _der_fields(validity)
+    return _parse_time(not_before_tag, not_before), _parse_time(not_after_tag, not_after)
 
 
-VERSION, UTC_TIME = 0xA0, 0x17
-"""Tags of fields in a certificate (RFC 5280, 4.1)."""
+VERSION_TAG, UTC_TIME_TAG = 0xA0, 0x17
+"""DER tags used in a certificate (RFC 5280, section 4.1)."""
 
 
-def _parts(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """The fields of a sequence in DER: tag, length, content (X.690, 8.1)."""
+def _der_fields(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the tag and content of each field in a DER sequence (X.690, section 8.1)."""
     while data:
         tag, length, start = data[0], data[1], 2
         if length > 0x7F:
@@ -254,9 +269,9 @@ def _parts(data: bytes) -> Iterator[tuple[int, bytes]]:
         data = data[start + length :]
 
 
-def _time(tag: int, content: bytes) -> float:
-    """A time in seconds since 1970. One with two digits for its year is before 2050."""
+def _parse_time(tag: int, content: bytes) -> float:
+    """Convert an ASN.1 time to a Unix timestamp. Two-digit years mean 1950 through 2049."""
     text = content.decode()
-    if tag == UTC_TIME:
+    if tag == UTC_TIME_TAG:
         text = ("19" if text >= "50" else "20") + text
     return datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()

@@ -1,7 +1,8 @@
-"""Which requests are answered at all: those of programs, and not those of web pages.
+"""Protection against cross-site request forgery (CSRF) and DNS rebinding.
 
-A page in a browser can send requests to every port of its machine, and its site can lead its own
-name to it. Both HTTP interfaces of an agent refuse them by the rule here.
+Any web page can make the browser send requests to ports on the local host, and an attacker can
+point the page's own domain name at that host. The agent's HTTP API and its Consul API both use the
+checks in this module to reject such requests.
 """
 
 from __future__ import annotations
@@ -11,69 +12,74 @@ from functools import lru_cache
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-NAMES_KEPT = 256
-"""The most hosts and origins of which it is kept what they mean."""
+URL_CACHE_SIZE = 256
 
-PORTS = {"http": 80, "https": 443}
+DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 def refusal(
     headers: Mapping[str, str],
     scheme: str,
-    site: str | None = None,
+    authority: str | None = None,
     *,
     anywhere: bool,
     writes: bool = False,
 ) -> str:
-    """Why a web page may have sent a request; empty when none has. `site` is what the request line
-    names, and `anywhere` tells that the agent asks for tokens.
+    """Return the reason to reject a request from a foreign web page, or "" to accept the request.
 
-    A page of another site can lead its name to this machine: then ``Host`` has that name. Only with
-    tokens, which such a page does not have, may it be any name. Browsers always send ``Host``;
-    health checks over HTTP/1.0 do not. A page of another port, or of another site, has another
-    ``Origin``, or is called cross-site by its browser. A link that is followed there may lead here,
-    unless the request `writes`.
+    After DNS rebinding, ``Host`` contains the attacker's domain, so only local names are accepted.
+    The header may be absent: browsers always send it, but HTTP/1.0 health checks do not. A page
+    from another site or port is recognized by its ``Origin`` or ``Sec-Fetch-Site`` header.
+
+    Args:
+        headers: The request headers, with lower-case names.
+        scheme: "http" or "https".
+        authority: The host and port in the request line, if any.
+        anywhere: Accept any host name. This is safe only if the agent requires tokens, because a
+            foreign page does not have a token.
+        writes: The request changes state. A link on a foreign page may lead to the agent only if
+            this is false.
     """
-    for name in () if anywhere else (site, headers.get("host")):
-        if name and not _is_here(name):
-            return (
-                f"only programs of this machine are answered, and not those that call it {name!r}"
-            )
-    origin, fetched = headers.get("origin"), headers.get("sec-fetch-site", "none")
-    if origin is None and fetched == "none":
-        return ""  # no page sent it
+    for name in () if anywhere else (authority, headers.get("host")):
+        if name and not _is_local_host(name):
+            return f"invalid host {name!r}: only requests to a loopback address are accepted"
+    origin, fetch_site = headers.get("origin"), headers.get("sec-fetch-site", "none")
+    if origin is None and fetch_site == "none":
+        # The request did not come from a web page.
+        return ""
     follows_link = origin is None and headers.get("sec-fetch-mode") == "navigate"
     if is_own_page(headers, scheme) or (follows_link and not writes):
         return ""
-    return "web pages of other sites and ports are not answered"
+    return "cross-origin requests from web pages are not allowed"
 
 
 def is_own_page(headers: Mapping[str, str], scheme: str) -> bool:
-    """Whether a page of this agent sends a request. Browsers say so themselves, also where a proxy
-    speaks TLS for the agent; but over plain HTTP between machines, they tell only where the page
-    is.
+    """Return whether a request comes from a page that this agent served.
+
+    ``Sec-Fetch-Site`` is preferred because it is also correct behind a proxy that terminates TLS.
+    Browsers omit it for plain HTTP to a remote host, so ``Origin`` or ``Referer`` is the fallback.
     """
-    site = headers.get("sec-fetch-site")
-    if site is not None:
-        return site == "same-origin"
-    page = headers.get("origin", headers.get("referer", ""))
-    return place(page) == place(f"{scheme}://{headers.get('host')}")
+    fetch_site = headers.get("sec-fetch-site")
+    if fetch_site is not None:
+        return fetch_site == "same-origin"
+    page_url = headers.get("origin", headers.get("referer", ""))
+    return _host_and_port(page_url) == _host_and_port(f"{scheme}://{headers.get('host')}")
 
 
-@lru_cache(NAMES_KEPT)
-def place(url: str) -> tuple[str | None, int | None]:
-    """The host and the port of a URL; None for what is none."""
+@lru_cache(URL_CACHE_SIZE)
+def _host_and_port(url: str) -> tuple[str | None, int | None]:
+    """Return the host and port of `url`, with None for a part that is missing or invalid."""
     try:
         parts = urlsplit(url)
-        return parts.hostname, parts.port or PORTS.get(parts.scheme)
+        return parts.hostname, parts.port or DEFAULT_PORTS.get(parts.scheme)
     except ValueError:
         return None, None
 
 
-@lru_cache(NAMES_KEPT)
-def _is_here(site: str) -> bool:
-    """Whether a host, with or without a port, is this machine by name or address."""
-    host, _ = place(f"http://{site}")
+@lru_cache(URL_CACHE_SIZE)
+def _is_local_host(authority: str) -> bool:
+    """Return whether `authority` (a host with an optional port) is `localhost` or a loopback IP."""
+    host, _ = _host_and_port(f"http://{authority}")
     try:
         return host == "localhost" or ip_address(host or "").is_loopback
     except ValueError:
@@ -81,6 +87,9 @@ def _is_here(site: str) -> bool:
 
 
 def cookie_name(headers: Mapping[str, str]) -> str:
-    """The cookie that has the token. A browser keeps one set of cookies for all ports of a host."""
-    _, port = place(f"http://{headers.get('host')}")
+    """Return the name of the token cookie.
+
+    The name includes the port because browsers share cookies among all ports of a host.
+    """
+    _, port = _host_and_port(f"http://{headers.get('host')}")
     return f"coterie-token-{port}"

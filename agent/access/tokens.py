@@ -1,7 +1,8 @@
-"""The tokens with which clients of an agent show what they may do.
+"""Bearer tokens, which authenticate the agent's clients and limit what they may do.
 
-A token is 32 random bytes as text. The agent has a file with a line for each, and only hashes are
-there, so the file lets nobody in. It needs no slow hash: random tokens cannot be guessed.
+A token is 32 random bytes encoded as text. The agent's token file has one line per token and stores
+only hashes, so reading the file does not grant access. A slow password hash is unnecessary because
+random tokens cannot be guessed.
 """
 
 from __future__ import annotations
@@ -25,171 +26,194 @@ log = logging.getLogger("coterie")
 Scope = Literal["read", "write", "admin"]
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
-"""What a token allows, each what those before it allow too."""
+"""All scopes in ascending order. Each scope includes the permissions of the scopes before it."""
 
-MARK = "coterie_"
-"""The beginning of every token, by which scanners for secrets know one."""
+SCANNER_MARKER = "coterie_"
+"""The start of every token, which lets secret scanners recognize a leaked token."""
 
 TOKEN_BYTES = 32
 
-NEW = "coterie token new >> tokens"
-"""What makes a token and its line."""
+GENERATE_HINT = "run `coterie token new >> tokens`"
 
 
 class Token(NamedTuple):
-    """A line of the file."""
+    """An entry in the token file."""
 
     name: str
-    """What messages call it."""
+    """The name that identifies the token in messages."""
     scope: Scope
     prefix: str
-    """It is for names that begin so; empty: for everything."""
+    """If not empty, the token is restricted to names that start with this prefix."""
     digest: bytes
 
     def allows(self, scope: Scope) -> bool:
-        """Whether its scope is this one, or has it."""
+        """Return whether the token's scope includes `scope`."""
         return SCOPES.index(self.scope) >= SCOPES.index(scope)
 
     def refusal(self, scope: Scope, names: Callable[[], Iterable[object]]) -> str:
-        """Why it does not allow something of this scope about these names; empty if it does."""
+        """Return why the token does not permit an operation, or "" if the operation is permitted.
+
+        Args:
+            scope: The scope that the operation requires.
+            names: Returns the names that the operation accesses. Called only if the token has a
+                prefix.
+        """
         if not self.allows(scope):
-            return f"the token {self.name!r} is for {self.scope}, and this needs {scope}"
+            return f"the token {self.name!r} has scope {self.scope}, but {scope} is required"
         for name in names() if self.prefix else ():
             if not (isinstance(name, str) and name.startswith(self.prefix)):
-                return f"the token {self.name!r} is for names that begin with {self.prefix!r} alone"
+                return f"the token {self.name!r} is limited to names starting with {self.prefix!r}"
         return ""
 
     def line(self) -> str:
-        """It as a line of the file, which is TOML."""
-        name = self.name if re.fullmatch("[A-Za-z0-9_-]+", self.name) else _quoted(self.name)
-        prefix = f"prefix = {_quoted(self.prefix)}, " if self.prefix else ""
+        """Format the token as a line of the token file, which is TOML."""
+        name = self.name if re.fullmatch("[A-Za-z0-9_-]+", self.name) else _toml_string(self.name)
+        prefix = f"prefix = {_toml_string(self.prefix)}, " if self.prefix else ""
         return f'{name} = {{ scope = "{self.scope}", {prefix}sha256 = "{self.digest.hex()}" }}'
 
 
 def new(scope: Scope, prefix: str = "", name: str = "") -> tuple[str, Token]:
-    """A token as its client has it, and as the file has it. `ValueError` for what cannot be."""
+    """Generate a token, and return the client's secret and the entry for the token file.
+
+    Raises:
+        ValueError: An admin token has a prefix, or `prefix` or `name` is not printable.
+    """
     if prefix and scope == "admin":
-        raise ValueError("an admin token is for the whole cluster, and has no prefix")
+        raise ValueError("an admin token applies to the whole cluster and cannot have a prefix")
     for text in (prefix, name):
         if not text.isprintable():
-            raise ValueError(f"{text!r} has characters that cannot be printed")
-    secret = MARK + secrets.token_urlsafe(TOKEN_BYTES)
+            raise ValueError(f"{text!r} must contain only printable characters")
+    secret = SCANNER_MARKER + secrets.token_urlsafe(TOKEN_BYTES)
     digest = sha256(secret.encode()).digest()
     return secret, Token(name or f"token-{digest.hex()[:8]}", scope, prefix, digest)
 
 
-def _quoted(text: str) -> str:
+def _toml_string(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
 class TokenFile:
-    """The tokens in a file, which is read again when it has changed.
+    """A token file that is reloaded whenever it changes.
 
-    At the start, `ConfigError` for a file with a mistake, or without tokens. Later, a line with a
-    mistake is left out, and the log names it: a token whose line was removed must not go on working
-    because of another line. A file without any token is refused then too, and the former ones stay
-    valid: it may be about to be written. Where the file is gone, all tokens end.
+    The constructor raises `ConfigError` if the file has an invalid line or no tokens. A reload is
+    more lenient:
+
+    * An invalid line is logged and skipped. Otherwise a typo on one line would keep a token valid
+      after its own line was removed.
+    * If the file has no tokens, the previous tokens stay valid, because the file may be in the
+      middle of being rewritten.
+    * If the file was deleted, all tokens are revoked.
     """
 
     def __init__(self, path: str | Path) -> None:
         self._path = Path(path)
-        self._stamp = stamp(self._path)
+        self._stamp = file_stamp(self._path)
         self._tokens: list[Token] = []
-        for found in self._read():
-            if isinstance(found, ConfigError):
-                raise found
-            self._tokens.append(found)
+        for entry in self._read():
+            if isinstance(entry, ConfigError):
+                raise entry
+            self._tokens.append(entry)
         if not self._tokens:
-            raise ConfigError("http_tokens", f"{str(path)!r} has no tokens", remedy=NEW)
+            raise ConfigError(
+                "http_tokens", f"{str(path)!r} contains no tokens", remedy=GENERATE_HINT
+            )
 
     def find(self, text: str) -> Token | None:
-        """The token that a client has sent, if it is one. The time that this takes says nothing of
-        the others.
+        """Return the entry for the secret `text`, or None if the secret is unknown.
+
+        Every entry is compared in constant time, so timing reveals nothing about the valid tokens.
         """
-        self._read_if_changed()
-        digest, found = sha256(text.encode(errors="replace")).digest(), None
+        self._reload_if_changed()
+        digest, match = sha256(text.encode(errors="replace")).digest(), None
         for token in self._tokens:
             if compare_digest(token.digest, digest):
-                found = token
-        return found
+                match = token
+        return match
 
     def has(self, token: Token) -> bool:
-        """Whether a token that was found is still there, as it was."""
-        self._read_if_changed()
+        """Return whether `token` is still in the file, unchanged."""
+        self._reload_if_changed()
         return token in self._tokens
 
-    def _read_if_changed(self) -> None:
-        if (now := stamp(self._path)) == self._stamp:
+    def _reload_if_changed(self) -> None:
+        if (current_stamp := file_stamp(self._path)) == self._stamp:
             return
-        self._stamp, tokens = now, []
-        for found in self._read():
-            if isinstance(found, ConfigError):
+        self._stamp, tokens = current_stamp, []
+        for entry in self._read():
+            if isinstance(entry, ConfigError):
                 log.error(
-                    "%s; this is left out", found, extra=log_event("tokens.line_refused", "reason")
+                    "%s; skipping the entry",
+                    entry,
+                    extra=log_event("tokens.line_refused", "reason"),
                 )
             else:
-                tokens.append(found)
-        if not tokens and now is not None:
+                tokens.append(entry)
+        if not tokens and current_stamp is not None:
             log.warning(
-                "%s has no tokens any more, so the former ones stay valid",
+                "%s contains no tokens; keeping the previous tokens",
                 self._path,
                 extra=log_event("tokens.refused", "path"),
             )
             return
         self._tokens = tokens
         log.info(
-            "%s was read again: tokens=%d",
+            "reloaded %s: tokens=%d",
             self._path,
             len(tokens),
             extra=log_event("tokens.read", "path", "count"),
         )
 
     def _read(self) -> Iterator[Token | ConfigError]:
-        """The token of each line, or what is wrong with it. No error has the text of the line: it
-        may be a token itself.
+        """Yield a token or an error for each entry in the file.
+
+        Errors never quote the line, because a user may have pasted a secret there by mistake.
         """
         try:
             lines = self._path.read_text("utf-8-sig").splitlines()
         except (OSError, ValueError) as error:
-            why = getattr(error, "strerror", None) or "it is no text"
+            why = getattr(error, "strerror", None) or "not a text file"
             what = f"cannot read {str(self._path)!r}"
-            yield ConfigError("http_tokens", what, why=why, remedy=NEW)
+            yield ConfigError("http_tokens", what, why=why, remedy=GENERATE_HINT)
             return
         for number, line in enumerate(lines, 1):
             try:
-                yield from _parsed(line)
+                yield from _parse_line(line)
             except ValueError as error:
-                what = f"line {number} of {str(self._path)!r} is no token"
-                yield ConfigError("http_tokens", what, why=str(error), remedy=NEW)
+                what = f"invalid token entry on line {number} of {str(self._path)!r}"
+                yield ConfigError("http_tokens", what, why=str(error), remedy=GENERATE_HINT)
 
 
-def _parsed(line: str) -> Iterator[Token]:
-    """The token in a line, or none in an empty one. `ValueError` without any of its text."""
+def _parse_line(line: str) -> Iterator[Token]:
+    """Yield the token on `line`, if any. Raise `ValueError`, without quoting the line, if
+    invalid.
+    """
     try:
         entries = tomllib.loads(line)
     except tomllib.TOMLDecodeError:
-        raise ValueError("it is not of the form NAME = { … }") from None
+        raise ValueError("expected NAME = { … }") from None
     for name, fields in entries.items():
         if not isinstance(fields, dict) or not fields.keys() <= {"scope", "prefix", "sha256"}:
-            raise ValueError("it needs scope and sha256, and may have a prefix")
+            raise ValueError("expected the fields scope, sha256 and optionally prefix")
         scope, prefix, digest = (fields.get(key, "") for key in ("scope", "prefix", "sha256"))
         if scope not in SCOPES:
-            raise ValueError(f"its scope is none of {', '.join(SCOPES)}")
+            raise ValueError(f"scope must be one of {', '.join(SCOPES)}")
         if not isinstance(prefix, str) or (prefix and scope == "admin"):
-            raise ValueError("its prefix is no text, or its scope is admin")
+            raise ValueError("prefix must be a string, and is not allowed with scope admin")
         if not isinstance(digest, str) or not re.fullmatch("[0-9a-f]{64}", digest):
-            raise ValueError("its sha256 has not 64 hexadecimal digits")
+            raise ValueError("sha256 must be 64 hexadecimal digits")
         yield Token(name, scope, prefix, bytes.fromhex(digest))
 
 
-Stamp = tuple[int, ...] | None
-"""What differs after each change of a file; None where there is no file."""
+FileStamp = tuple[int, ...] | None
+"""File metadata that changes with every modification, or None if the file does not exist."""
 
 
-def stamp(path: Path) -> Stamp:
-    """That of a file as it is now. It is to be taken before the file is read."""
+def file_stamp(path: Path) -> FileStamp:
+    """Return the current stamp of `path`. Call this before reading the file, so no change is
+    lost.
+    """
     try:
-        found = path.stat()
+        info = path.stat()
     except OSError:
         return None
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    return info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns

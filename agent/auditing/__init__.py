@@ -1,1 +1,1 @@
-"""The audit log: who changed what."""
+"""The audit log, which records who changed what."""

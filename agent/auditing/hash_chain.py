@@ -1,11 +1,12 @@
-"""Records in files, each with a hash over itself and all before it.
+"""Append-only log files whose records form a hash chain.
 
-A record is a line of JSON that begins with its number and ends with the hash. So a record that was
-changed, removed or moved is found, unless all hashes after it were made anew. Then the last hash is
-another one, and whoever has noted the former can tell.
+Each record is one line of JSON that starts with a sequence number and ends with a hash. The hash
+covers the record and the previous hash, so changing, removing or reordering a record breaks the
+chain. An attacker can recompute all later hashes, but the last hash then differs from any copy that
+was saved elsewhere.
 
-The first record of a file also has the hash before it. So files that were rotated can be checked
-together, or each alone.
+The first record of each file also contains the previous hash. Rotated files can therefore be
+verified together or individually.
 """
 
 from __future__ import annotations
@@ -20,212 +21,234 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
-RECORD = re.compile(rb'(\{"n":([0-9]{1,18})\b.*),"hash":"([0-9a-f]{64})"\}\n')
-"""A line: what the hash is of, the number, the hash."""
+RECORD_PATTERN = re.compile(rb'(\{"n":([0-9]{1,18})\b.*),"hash":"([0-9a-f]{64})"\}\n')
+"""Matches a record. The groups are the hashed bytes, the sequence number and the hash."""
 
-PREVIOUS = re.compile(rb'\{"n":[0-9]+,"previous":"([0-9a-f]*)"')
-"""The beginning of the first record of a file."""
+PREVIOUS_HASH_PATTERN = re.compile(rb'\{"n":[0-9]+,"previous":"([0-9a-f]*)"')
+"""Matches the start of a file's first record, and captures the previous hash."""
 
 
 class Link(NamedTuple):
-    """The last record of a chain."""
+    """The sequence number and hash of a record."""
 
     number: int
     hash: str
 
 
-BEGINNING = Link(0, "")
+CHAIN_START = Link(0, "")
 
 
 class BrokenChainError(Exception):
-    """A record is not as it was written. ``lines_back`` tells how many lines ago that begins."""
+    """A record was altered or is missing. The damage starts ``lines_back`` lines before the current
+    line.
+    """
 
-    def __init__(self, why: str, lines_back: int = 0) -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, lines_back: int = 0) -> None:
+        super().__init__(reason)
         self.lines_back = lines_back
 
 
-def encoded(
-    content: Mapping[str, Any], last: Link, *, begins_file: bool = False
+def encode_record(
+    content: Mapping[str, Any], last: Link, *, first_in_file: bool = False
 ) -> tuple[bytes, Link]:
-    """The line of the next record, and the chain with it."""
-    place = {"n": last.number + 1} | ({"previous": last.hash} if begins_file else {})
-    body = json.dumps(place | dict(content), separators=(",", ":")).removesuffix("}").encode()
+    """Encode `content` as the record after `last`, and return the line and its link."""
+    header = {"n": last.number + 1} | ({"previous": last.hash} if first_in_file else {})
+    body = json.dumps(header | dict(content), separators=(",", ":")).removesuffix("}").encode()
     link = Link(last.number + 1, _hash(last, body))
     return body + f',"hash":"{link.hash}"}}\n'.encode(), link
 
 
 def link_of(line: bytes) -> Link | None:
-    """The number and hash of a record, be they right or wrong; None for a line that is none."""
-    found = RECORD.fullmatch(line)
-    return None if found is None else Link(int(found[2]), found[3].decode())
+    """Return a record's number and hash without verifying them, or None if `line` is not a
+    record.
+    """
+    match = RECORD_PATTERN.fullmatch(line)
+    return None if match is None else Link(int(match[2]), match[3].decode())
 
 
 def _hash(last: Link, body: bytes) -> str:
     return sha256(last.hash.encode() + body).hexdigest()
 
 
-class Chain:
-    """Checks records one after the other.
+class ChainVerifier:
+    """Verifies a hash chain line by line.
 
-    Lines that are no records are passed over: a crash or a full disk leaves some. A record that was
-    made one of them is missed by its number.
+    Lines that are not records are skipped, because a crash or a full disk can leave partial lines.
+    A record that was damaged beyond recognition is still detected, as a gap in the sequence
+    numbers.
     """
 
-    def __init__(self, noted: Link | None = None) -> None:
-        """`noted` is a record of which number and hash are known from elsewhere."""
-        self.noted = noted
+    def __init__(self, checkpoint: Link | None = None) -> None:
+        """Create a verifier. If `checkpoint` is given, the chain must contain that record."""
+        self.checkpoint = checkpoint
         self.first = 0
-        """The number of the first record; 0 while there was none."""
-        self.last = BEGINNING
-        self._others = 0
-        """The lines since the last record."""
+        """The number of the first record, or 0 if there has been no record yet."""
+        self.last = CHAIN_START
+        self._skipped_lines = 0
+        """The number of lines skipped since the last record."""
 
-    def follow(self, line: bytes) -> None:
-        """Take the next line; `BrokenChainError` when the record in it is not the next one."""
-        found = RECORD.fullmatch(line)
-        if found is None:
-            self._others += 1
+    def feed(self, line: bytes) -> None:
+        """Verify the next line. Raise `BrokenChainError` if its record does not continue the
+        chain.
+        """
+        match = RECORD_PATTERN.fullmatch(line)
+        if match is None:
+            self._skipped_lines += 1
             return
-        number, last = int(found[2]), self.last
+        number, last = int(match[2]), self.last
         if not self.first:
-            previous = PREVIOUS.match(line)
+            previous = PREVIOUS_HASH_PATTERN.match(line)
             if previous is None:
-                raise BrokenChainError(f"record {number} comes first, and does not begin a file")
+                raise BrokenChainError(f"the records before record {number} are missing")
             last = Link(number - 1, previous[1].decode())
         if number != last.number + 1:
-            why = f"record {number} follows record {last.number}"
-            raise BrokenChainError(why, self._others)
-        link = Link(number, found[3].decode())
-        if _hash(last, found[1]) != link.hash:
-            raise BrokenChainError(f"record {number} was changed, or put in another's place")
-        if self.noted is not None and number == self.noted.number and link != self.noted:
-            raise BrokenChainError(f"record {number} has another hash than the agent has noted")
-        self.first, self.last, self._others = self.first or number, link, 0
+            reason = f"record {number} follows record {last.number}"
+            raise BrokenChainError(reason, self._skipped_lines)
+        link = Link(number, match[3].decode())
+        if _hash(last, match[1]) != link.hash:
+            raise BrokenChainError(f"record {number} was modified or moved")
+        if (
+            self.checkpoint is not None
+            and number == self.checkpoint.number
+            and link != self.checkpoint
+        ):
+            raise BrokenChainError(
+                f"the hash of record {number} differs from the agent's checkpoint"
+            )
+        self.first, self.last, self._skipped_lines = self.first or number, link, 0
 
-    def end(self) -> None:
-        """`BrokenChainError` when something is missing after the last record."""
-        if self.noted is not None and self.last.number < self.noted.number:
-            why = f"the records up to {self.noted.number} are missing"
-            raise BrokenChainError(why, self._others - 1)
-        if self._others and not self.first:
-            raise BrokenChainError("there is something else than records", self._others - 1)
-        if self._others:
-            why = f"record {self.last.number + 1} is unfinished, as after a crash, or was changed"
-            raise BrokenChainError(why, self._others - 1)
+    def finish(self) -> None:
+        """Raise `BrokenChainError` if the end of the chain is missing or incomplete."""
+        if self.checkpoint is not None and self.last.number < self.checkpoint.number:
+            reason = f"the records up to {self.checkpoint.number} are missing"
+            raise BrokenChainError(reason, self._skipped_lines - 1)
+        if self._skipped_lines and not self.first:
+            raise BrokenChainError("the file is not an audit log", self._skipped_lines - 1)
+        if self._skipped_lines:
+            reason = f"record {self.last.number + 1} is incomplete (after a crash) or was modified"
+            raise BrokenChainError(reason, self._skipped_lines - 1)
 
 
 TAIL_BYTES = 65536
-"""The end of a file in which its last record is looked for. One has some 300 bytes."""
+"""How much of the end of a file is searched for the last record. A record has about 300 bytes."""
 
-START = b'{"n":'
-"""Every record begins so."""
+RECORD_PREFIX = b'{"n":'
 
-LINE = re.compile(rb"[^\n]*\n")
+LINE_PATTERN = re.compile(rb"[^\n]*\n")
 
 
 class ChainFile:
-    """A file to which records are appended, and which is not changed otherwise.
+    """An append-only file of chained records.
 
-    Other programs may rename it at any time, as `logrotate` does: the next record begins a new
-    file. An unfinished line, after a crash or on a full disk, stays. So the file may also have the
-    attribute that allows nothing but to append (`chattr +a`).
+    A tool such as `logrotate` may rename the file at any time, and the next record then starts a
+    new file. A partial line from a crash or a full disk is left in place instead of being
+    truncated, so the file can have the append-only attribute (`chattr +a`).
     """
 
     def __init__(self, path: Path) -> None:
-        """Find the last record. `BlockingIOError` when another process writes the file, `OSError`
-        when it cannot be opened, `ValueError` when it is of another kind.
+        """Open and lock the file, and find its last record.
+
+        Raises:
+            BlockingIOError: Another process has locked the file.
+            OSError: The file cannot be opened.
+            ValueError: The file contains something other than records.
         """
         self.path = path
-        self.last = BEGINNING
-        self._file = _open(path)
+        self.last = CHAIN_START
+        self._fd = _open_locked(path)
         self._size = 0
-        """That of the file after the last look at it."""
+        """The file size after the last scan or write."""
         self._has_records = False
-        self._ends_line = True
+        self._ends_with_newline = True
         try:
-            self._look(max(0, os.fstat(self._file).st_size - TAIL_BYTES), after=BEGINNING)
-            first = os.pread(self._file, len(START), 0).partition(b"\n")[0]
-            if not self._has_records and not START.startswith(first):
-                raise ValueError("it has something else than records")
+            self._scan(max(0, os.fstat(self._fd).st_size - TAIL_BYTES), after=CHAIN_START)
+            first = os.pread(self._fd, len(RECORD_PREFIX), 0).partition(b"\n")[0]
+            if not self._has_records and not RECORD_PREFIX.startswith(first):
+                raise ValueError("the file is not an audit log")
         except BaseException:
             self.close()
             raise
 
-    def go_on_after(self, noted: Link) -> int:
-        """Take a record that was noted elsewhere for the last one, if it is later than that in the
-        file; and return how many the file lacks. An empty one lacks none: it is a new one.
+    def resume_after(self, checkpoint: Link) -> int:
+        """Continue the chain after `checkpoint` if it is newer than the last record in the file.
+
+        Returns:
+            The number of records missing from the end of the file. This is 0 for an empty file,
+            which is normal after log rotation.
         """
-        lacks = noted.number - self.last.number
-        if lacks <= 0:
+        missing = checkpoint.number - self.last.number
+        if missing <= 0:
             return 0
-        self.last = noted
-        return lacks if self._has_records else 0
+        self.last = checkpoint
+        return missing if self._has_records else 0
 
     def close(self) -> None:
-        os.close(self._file)
+        os.close(self._fd)
 
     def append(self, contents: Iterable[Mapping[str, Any]]) -> None:
-        """Write records, and return when they are on the disk. After an `OSError`, `last` tells
-        which of them are in the file.
+        """Append a record for each item of `contents`, and fsync the file.
+
+        If this raises `OSError`, `last` is the last record that reached the file.
         """
-        self._follow_path()
-        if (size := os.fstat(self._file).st_size) != self._size:  # another program has changed it
-            self._look(self._size if size > self._size else max(0, size - TAIL_BYTES))
-        data, last = b"" if self._ends_line else b"\n", self.last
-        begins = not self._has_records
+        self._reopen_if_rotated()
+        # Rescan the file if another program has appended to it or truncated it.
+        if (size := os.fstat(self._fd).st_size) != self._size:
+            self._scan(self._size if size > self._size else max(0, size - TAIL_BYTES))
+        data, last = b"" if self._ends_with_newline else b"\n", self.last
+        is_first = not self._has_records
         for content in contents:
-            line, last = encoded(content, last, begins_file=begins)
+            line, last = encode_record(content, last, first_in_file=is_first)
             data += line
-            begins = False
+            is_first = False
         written = 0
         try:
             while written < len(data):
-                written += os.write(self._file, data[written:])
-            os.fsync(self._file)
+                written += os.write(self._fd, data[written:])
+            os.fsync(self._fd)
         except OSError:
-            self._look(self._size, after=self.last)
+            self._scan(self._size, after=self.last)
             raise
         self.last, self._size = last, self._size + written
-        self._has_records = self._ends_line = True
+        self._has_records = self._ends_with_newline = True
 
-    def _follow_path(self) -> None:
-        """Open the file that has the path now, if that is another one."""
+    def _reopen_if_rotated(self) -> None:
         with suppress(FileNotFoundError):
-            if os.path.samestat(self.path.stat(), os.fstat(self._file)):
+            if os.path.samestat(self.path.stat(), os.fstat(self._fd)):
                 return
-        file = _open(self.path)
+        fd = _open_locked(self.path)
         self.close()
-        self._file = file
-        self._look(0)
+        self._fd = fd
+        self._scan(0)
 
-    def _look(self, start: int, after: Link | None = None) -> None:
-        """See what the file has from here on. With `after`, the records there are taken for those
-        that this process has written after that one.
+    def _scan(self, start: int, after: Link | None = None) -> None:
+        """Update the cached file state from the contents after offset `start`.
+
+        If `after` is given, records with higher numbers count as written by this process, and
+        `last` advances to the newest of them.
         """
-        self._size = os.fstat(self._file).st_size
-        data = os.pread(self._file, self._size - start, start)
+        self._size = os.fstat(self._fd).st_size
+        data = os.pread(self._fd, self._size - start, start)
         if start == 0:
-            self._has_records, self._ends_line = False, True
+            self._has_records, self._ends_with_newline = False, True
         if data:
-            self._ends_line = data.endswith(b"\n")
-        for link in filter(None, map(link_of, LINE.findall(data))):
+            self._ends_with_newline = data.endswith(b"\n")
+        for link in filter(None, map(link_of, LINE_PATTERN.findall(data))):
             self._has_records = True
             if after and link.number > after.number:
                 self.last = after = link
 
 
-def _open(path: Path) -> int:
-    """Open a file to append to it, and make it if there is none."""
-    file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+def _open_locked(path: Path) -> int:
+    """Open or create `path` for appending, lock it, and fsync its directory."""
+    fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         directory = os.open(path.parent, os.O_RDONLY)
         try:
             os.fsync(directory)
         finally:
             os.close(directory)
     except BaseException:
-        os.close(file)
+        os.close(fd)
         raise
-    return file
+    return fd

@@ -1,6 +1,7 @@
-"""Audit logs as files: which records are about a name, and whether they are as they were written.
+"""Searches and verifies audit log files.
 
-No agent is needed. Where one runs, it may go on writing meanwhile.
+These functions read the files directly. They do not need an agent, and they are safe to use while
+an agent is writing.
 """
 
 from __future__ import annotations
@@ -15,78 +16,89 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from coterie.agent.auditing.hash_chain import BrokenChainError, Chain, Link, link_of
+from coterie.agent.auditing.hash_chain import BrokenChainError, ChainVerifier, Link, link_of
 from coterie.agent.auditing.salts import Salts
 from coterie.node.errors import NodeError
 
-LAST = "last record"
-"""What the file of the salts notes after each record, so that a cut end of the log is noticed."""
+CHECKPOINT_KEY = "last record"
+"""The metadata key under which the salt database stores the number and hash of the last record.
+This checkpoint reveals a truncated log.
+"""
 
 
-def salts_of(path: Path) -> Path:
-    """The file with the salts of a log."""
+def salts_path(path: Path) -> Path:
+    """Return the path of the salt database for the log at `path`."""
     return Path(f"{path}.salts")
 
 
-SALTS = re.compile(r"(.*\.salts)(-wal|-shm|-journal)?")
-"""The names of the files with salts, and of those that SQLite keeps beside them."""
+SALTS_FILE_PATTERN = re.compile(r"(.*\.salts)(-wal|-shm|-journal)?")
+"""Matches a salt database and the auxiliary files that SQLite creates next to it."""
 
 
 def in_order(paths: Sequence[Path]) -> tuple[list[Path], Path]:
-    """Logs in the order of their records, and the file with their salts. A shell that expands
-    ``audit.log*`` names the latest log first, and the salts among them.
+    """Return the log files among `paths` in record order, and the path of their salt database.
+
+    This accepts the shell's expansion of ``audit.log*``, which lists the newest log first and
+    includes the salt database.
     """
-    salts = [Path(found[1]) for path in paths if (found := SALTS.fullmatch(str(path)))]
-    files = [path for path in paths if not SALTS.fullmatch(str(path))]
+    salts = [Path(match[1]) for path in paths if (match := SALTS_FILE_PATTERN.fullmatch(str(path)))]
+    files = [path for path in paths if not SALTS_FILE_PATTERN.fullmatch(str(path))]
     if not files:
-        raise NodeError(f"{str(paths[0])!r} is no audit log", remedy="the log beside it")
-    places, place = {}, math.inf
-    for file in reversed(files):  # one without a record stays before the file that follows it
-        places[file] = place = _first(file) or place
-    files.sort(key=places.__getitem__)
-    return files, salts[0] if salts else salts_of(files[-1])
+        raise NodeError(
+            f"{str(paths[0])!r} is not an audit log", remedy="pass the log, not its salts"
+        )
+    positions, position = {}, math.inf
+    # A file without records sorts directly before the file that follows it in `paths`.
+    for file in reversed(files):
+        positions[file] = position = _first_record_number(file) or position
+    files.sort(key=positions.__getitem__)
+    return files, salts[0] if salts else salts_path(files[-1])
 
 
-def _first(file: Path) -> int:
-    """The number of the first record; 0 when there is none."""
+def _first_record_number(file: Path) -> int:
+    """Return the number of the first record in `file`, or 0 if the file has no records."""
     with closing(lines_of(file)) as lines:
         return next((link.number for link in map(link_of, lines) if link), 0)
 
 
-def noted(salts: Salts) -> Link:
-    """The last record that was noted beside the salts."""
-    number, _, digest = str(salts.note(LAST) or "0 ").partition(" ")
+def read_checkpoint(salts: Salts) -> Link:
+    """Return the last record that the agent wrote, according to the salt database."""
+    number, _, digest = str(salts.get_metadata(CHECKPOINT_KEY) or "0 ").partition(" ")
     return Link(int(number), digest)
 
 
-def latest(files: Sequence[Path], name: str | None, key: str | None, most: int) -> list[Any]:
-    """The latest records about a name, or about a key under it; of all without a name. What changed
-    all keys of a name has changed each. `LookupError` when there is no salt for the name.
+def latest(files: Sequence[Path], name: str | None, key: str | None, limit: int) -> list[Any]:
+    """Return the last `limit` records, optionally only those about `name` or about `key` in `name`.
+
+    A record about the whole name, such as a deletion, matches every key.
+
+    Raises:
+        LookupError: There is no salt for `name`.
     """
-    files, beside = in_order(files)
-    hashed = below = None
+    files, salts_file = in_order(files)
+    name_hash = key_hash = None
     if name is not None:
-        salts = Salts(beside, writes=False)
+        salts = Salts(salts_file, writable=False)
         try:
-            hashed, below = salts.find(name), None if key is None else salts.find(name, key)
+            name_hash, key_hash = salts.find(name), None if key is None else salts.find(name, key)
         finally:
             salts.close()
-        if hashed is None:
-            why = "nothing was, or it was erased"
-            raise LookupError(f"no record can be told to be about {name!r}: {why}")
-    mark = (hashed or "").encode()
-    found: deque[Any] = deque(maxlen=most)
+        if name_hash is None:
+            why = "the name was never changed, or it was erased"
+            raise LookupError(f"cannot find records about {name!r}: {why}")
+    needle = (name_hash or "").encode()
+    records: deque[Any] = deque(maxlen=limit)
     for file in files:
         for line in lines_of(file):
-            if mark in line and link_of(line):
+            if needle in line and link_of(line):
                 record = json.loads(line)
-                if key is None or record.get("key") in (None, below):
-                    found.append(record)
-    return list(found)
+                if key is None or record.get("key") in (None, key_hash):
+                    records.append(record)
+    return list(records)
 
 
 def lines_of(file: Path) -> Generator[bytes, None, None]:
-    """The lines of a log, which may be compressed; `NodeError` when that is damaged."""
+    """Yield the lines of a plain or gzipped log. Raise `NodeError` if decompression fails."""
     if file.suffix != ".gz":
         with file.open("rb") as plain:
             yield from plain
@@ -95,47 +107,47 @@ def lines_of(file: Path) -> Generator[bytes, None, None]:
     import zlib
 
     try:
-        with gzip.open(file) as unpacked:
-            yield from unpacked
+        with gzip.open(file) as decompressed:
+            yield from decompressed
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise NodeError(f"{str(file)!r} cannot be unpacked", why=str(error)) from None
+        raise NodeError(f"cannot decompress {str(file)!r}", why=str(error)) from None
 
 
-class Findings(NamedTuple):
-    """What a check of logs has found."""
+class VerificationResult(NamedTuple):
+    """The result of verifying log files."""
 
     first: int
     last: int
-    """The numbers of the records that are right; 0 when there are none."""
+    """The numbers of the first and last valid record, or 0 if there are no valid records."""
     hash: str
-    """That of the last one."""
+    """The hash of the last valid record."""
     broken: str
-    """Where the first record is that is not as it was written, and why; empty when all are."""
+    """The location and description of the first error, or "" if the chain is intact."""
     unknown: list[str]
-    """What could not be checked."""
+    """Descriptions of the checks that could not be performed."""
 
 
-def checked(files: Sequence[Path], expected: str | None = None) -> Findings:
-    """Check logs. One of them has to have the record with the `expected` hash, if there is one."""
-    files, beside = in_order(files)
-    chain, broken, unknown = Chain(), "", []
+def checked(files: Sequence[Path], expected: str | None = None) -> VerificationResult:
+    """Verify the hash chain in `files`. If `expected` is given, some record must have that hash."""
+    files, salts_file = in_order(files)
+    verifier, broken, unknown = ChainVerifier(), "", []
     with suppress(sqlite3.Error):
-        salts = Salts(beside, writes=False)
-        chain.noted = noted(salts)
+        salts = Salts(salts_file, writable=False)
+        verifier.checkpoint = read_checkpoint(salts)
         salts.close()
-    if chain.noted is None:
-        unknown.append(f"{beside} cannot be read, so a cut end would not be noticed")
-    where = files[0], 0
+    if verifier.checkpoint is None:
+        unknown.append(f"cannot read {salts_file}, so truncation of the log cannot be detected")
+    location = files[0], 0
     try:
         for file in files:
-            where = file, 0
+            location = file, 0
             for number, line in enumerate(lines_of(file), 1):
-                where = file, number
-                chain.follow(line)
-                expected = None if expected == chain.last.hash else expected
-        chain.end()
+                location = file, number
+                verifier.feed(line)
+                expected = None if expected == verifier.last.hash else expected
+        verifier.finish()
         if expected is not None:
             broken = f"no record has the hash {expected}"
     except BrokenChainError as error:
-        broken = f"{where[0]}, line {where[1] - error.lines_back}: {error}"
-    return Findings(chain.first, *chain.last, broken, unknown)
+        broken = f"{location[0]}, line {location[1] - error.lines_back}: {error}"
+    return VerificationResult(verifier.first, *verifier.last, broken, unknown)

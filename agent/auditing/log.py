@@ -1,7 +1,8 @@
-"""The audit log of an agent: who changed what, and when.
+"""Writes the agent's audit log, which records who changed what and when.
 
-It holds no values. Names and keys are in it as hashes with a salt each, which an erasure deletes
-(`salts.py`). `hash_chain.py` has the form of its lines, and `reading.py` finds and checks them.
+The log contains no values. Names and keys appear only as salted hashes, and an erasure deletes
+their salts (`salts.py`). `hash_chain.py` defines the file format, and `inspection.py` searches and
+verifies the records.
 """
 
 from __future__ import annotations
@@ -20,150 +21,168 @@ from typing import Any, NamedTuple
 import trio
 
 from coterie.agent.auditing.hash_chain import ChainFile, Link
-from coterie.agent.auditing.inspection import LAST, noted, salts_of
+from coterie.agent.auditing.inspection import CHECKPOINT_KEY, read_checkpoint, salts_path
 from coterie.agent.auditing.salts import Salts
 from coterie.node.errors import StartError
 from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
-WARN_SECONDS = 600.0
-"""Seconds between two lines about the same trouble."""
+ERROR_LOG_INTERVAL_SECONDS = 600.0
+"""Minimum interval between log messages about failed writes."""
 
-ERASE = "erase"
-"""The operation that deletes salts. It leaves none itself."""
+ERASE_OPERATION = "erase"
+"""The operation that deletes salts. Its own record must not store new salts."""
 
-_opened: dict[Path, Audit] = {}
+_open_logs: dict[Path, Audit] = {}
 
 
 def audit_at(path: str | Path) -> Audit:
-    """The audit log in a file, which all interfaces of an agent share. `StartError` when the file
-    cannot be used.
+    """Return the audit log at `path`, opening it on first use. All of an agent's APIs share it.
+
+    Raises:
+        StartError: The file cannot be used as an audit log.
     """
-    place = Path(path).absolute()
-    if place not in _opened:
-        _opened[place] = Audit(place)
-    return _opened[place]
+    absolute = Path(path).absolute()
+    if absolute not in _open_logs:
+        _open_logs[absolute] = Audit(absolute)
+    return _open_logs[absolute]
 
 
 class Change(NamedTuple):
-    """What is noted of a request for a change."""
+    """The audited details of a write request."""
 
     at: float
-    who: str | int
-    """`token NAME`, `local`, or the number of a Unix user."""
-    via: str
-    """The interface: `http`, `grpc`, `consul`."""
-    do: str
+    principal: str | int
+    """`token NAME`, `local`, or a Unix user ID."""
+    interface: str
+    """The API that received the request: `http`, `grpc` or `consul`."""
+    operation: str
     kind: str
-    """What was changed: a `map`, a `tag`; empty for the agent or the cluster."""
+    """The type of the changed object, such as `map` or `tag`. Empty for the agent or the
+    cluster.
+    """
     name: str | None
     key: str | None
     result: str
-    """The status of the answer, as the interface has it."""
+    """The response status, in the format of the API that received the request."""
 
 
 class Audit:
-    """The log in one file."""
+    """An open audit log and its salt database."""
 
     def __init__(self, path: Path) -> None:
-        """Go on after its last record; `StartError` when it cannot be used."""
+        """Open the log and resume after its last record, or raise `StartError`."""
         self.path = path
         self.missed = 0
-        """The changes since the last record that could not be written."""
-        self._waiting: list[Change] = []
-        self._turn = trio.Lock()
-        self._thread = trio.CapacityLimiter(1)  # the threads that all share may all be waiting
-        self._warned = -math.inf
+        """The number of changes since the last record that could not be written."""
+        self._pending: list[Change] = []
+        self._lock = trio.Lock()
+        # Use a dedicated limiter, because blocked calls may have exhausted trio's default limiter.
+        self._thread_limiter = trio.CapacityLimiter(1)
+        self._last_error_logged_at = -math.inf
         try:
             self._file = ChainFile(path)
-            self._salts = Salts(salts_of(path), writes=True)
-            lacks = self._file.go_on_after(noted(self._salts))
+            self._salts = Salts(salts_path(path), writable=True)
+            missing = self._file.resume_after(read_checkpoint(self._salts))
         except (OSError, ValueError, sqlite3.Error) as error:
             why = getattr(error, "strerror", None) or str(error)
             if isinstance(error, BlockingIOError):
-                why = "another process writes it"
-            what = f"the audit log {str(path)!r} cannot be used"
-            raise StartError(what, why=why, remedy="another --audit") from None
-        if lacks:
+                why = "locked by another process"
+            what = f"cannot open the audit log {str(path)!r}"
+            raise StartError(what, why=why, remedy="pass a different --audit path") from None
+        if missing:
             log.error(
-                "%s lacks its last %d records; see `coterie audit verify`",
+                "%s is missing its last %d records; try: run `coterie audit verify`",
                 path,
-                lacks,
+                missing,
                 extra=log_event("audit.shortened", "path", "count"),
             )
 
     @property
     def last(self) -> Link:
-        """The last record."""
+        """The number and hash of the last record."""
         return self._file.last
 
     def close(self) -> None:
-        _opened.pop(self.path, None)
+        _open_logs.pop(self.path, None)
         self._file.close()
         self._salts.close()
 
     async def record(
         self,
-        who: str | int,
-        via: str,
-        do: str,
+        principal: str | int,
+        interface: str,
+        operation: str,
         kind: str = "",
         name: str | None = None,
         key: str | None = None,
         *,
         result: str,
     ) -> None:
-        """Note a change (`Change` explains the arguments), and return when that is on the disk. It
-        cannot be cancelled.
+        """Record a change, and wait until it is on disk. See `Change` for the arguments.
 
-        When the disk is full, it returns all the same. The log of the agent says so, and so does
-        the next record.
+        This call cannot be cancelled. Concurrent calls are written in one batch. A failed write,
+        for example to a full disk, does not raise: the agent logs an error, and the next record
+        includes the number of missed changes.
         """
-        change = Change(time.time(), who, via, do, kind, name, key, result)
-        self._waiting.append(change)
+        change = Change(time.time(), principal, interface, operation, kind, name, key, result)
+        self._pending.append(change)
         with trio.CancelScope(shield=True):
-            async with self._turn:
-                if change in self._waiting:  # else it was written together with an earlier one
-                    waiting, self._waiting = self._waiting, []
+            async with self._lock:
+                # An earlier caller may already have written this change as part of its batch.
+                if change in self._pending:
+                    batch, self._pending = self._pending, []
                     try:
-                        await trio.to_thread.run_sync(self._write, waiting, limiter=self._thread)
-                    except RuntimeError:  # no thread can start: there are too many
-                        self._write(waiting)
+                        await trio.to_thread.run_sync(
+                            self._write, batch, limiter=self._thread_limiter
+                        )
+                    except RuntimeError:
+                        # The thread limit has been reached, so block the event loop instead.
+                        self._write(batch)
 
     async def forget(
         self, name: str, key: Any = None, *, prefix: bool = False, names: Iterable[str] = ()
     ) -> None:
-        """Delete the salts of what was erased: of a key; of a name with all keys under it; or, with
-        `prefix`, of all names that begin so. The salts do not tell which do. So those stay of the
-        `names` that there are, as far as they begin otherwise, and all others go.
+        """Delete the salts of erased data, so its records can no longer be linked to it.
+
+        Args:
+            name: The erased name. Without `key`, the salts of all its keys are deleted too.
+            key: The erased key, if only one key was erased.
+            prefix: Treat `name` as a prefix. The salt database cannot be searched by prefix, so
+                this deletes every salt except those for entries of `names` without the prefix.
+            names: The names that currently exist. Used only with `prefix`.
         """
         if prefix:
-            others = [each for each in names if not each.startswith(name)]
-            forget = partial(self._salts.forget_others, others)
-        elif key is None or isinstance(key, str):  # a key of another type has no salt
+            retained = [each for each in names if not each.startswith(name)]
+            forget = partial(self._salts.forget_all_except, retained)
+        elif key is None or isinstance(key, str):
             forget = partial(self._salts.forget, name, key)
         else:
+            # Only string keys have salts.
             return
-        async with self._turn:
-            await trio.to_thread.run_sync(forget, limiter=self._thread)
+        async with self._lock:
+            await trio.to_thread.run_sync(forget, limiter=self._thread_limiter)
 
     def _write(self, changes: Sequence[Change]) -> None:
         before, missed = self.last.number, self.missed
         try:
-            contents = [self._content(change) for change in changes]
+            contents = [self._record_content(change) for change in changes]
             if missed:
                 contents[0]["missed"] = missed
             self._file.append(contents)
-            self._salts.set_note(LAST, f"{self.last.number} {self.last.hash}")
+            self._salts.set_metadata(CHECKPOINT_KEY, f"{self.last.number} {self.last.hash}")
         except (OSError, sqlite3.Error) as error:
             written = self.last.number - before
             self.missed = len(changes) - written + (0 if written else missed)
-            if self.missed and time.monotonic() - self._warned > WARN_SECONDS:
-                self._warned = time.monotonic()
+            if (
+                self.missed
+                and time.monotonic() - self._last_error_logged_at > ERROR_LOG_INTERVAL_SECONDS
+            ):
+                self._last_error_logged_at = time.monotonic()
                 why = getattr(error, "strerror", None) or error
                 log.error(
-                    "changes are missing in the audit log %s: %s",
+                    "cannot write to the audit log %s: %s",
                     self.path,
                     why,
                     extra=log_event("audit.failed", "path", "reason"),
@@ -171,35 +190,37 @@ class Audit:
         else:
             self.missed = 0
             if missed:
-                self._warned = -math.inf
+                self._last_error_logged_at = -math.inf
                 log.warning(
-                    "%s is written again, and lacks %d changes",
+                    "resumed writing to %s; %d changes were not recorded",
                     self.path,
                     missed,
                     extra=log_event("audit.resumed", "path", "count"),
                 )
 
-    def _content(self, change: Change) -> dict[str, Any]:
-        """A record without its place in the chain."""
+    def _record_content(self, change: Change) -> dict[str, Any]:
+        """Return the fields of the record for `change`, except for the hash chain's own fields."""
         at = datetime.fromtimestamp(change.at, UTC).isoformat(timespec="milliseconds")
         content = {
             "at": at.replace("+00:00", "Z"),
-            "who": _user(change.who) if isinstance(change.who, int) else change.who,
-            "via": change.via,
-            "do": change.do,
+            "who": _describe_user(change.principal)
+            if isinstance(change.principal, int)
+            else change.principal,
+            "via": change.interface,
+            "do": change.operation,
             "type": change.kind,
         }
-        keeps = change.do != ERASE
+        store_salt = change.operation != ERASE_OPERATION
         if change.name is not None:
-            content["name"] = self._salts.hash(change.name, keeps=keeps)
+            content["name"] = self._salts.hash(change.name, store_salt=store_salt)
             if change.key is not None:
-                content["key"] = self._salts.hash(change.name, change.key, keeps=keeps)
+                content["key"] = self._salts.hash(change.name, change.key, store_salt=store_salt)
         content["result"] = change.result
         return {field: value for field, value in content.items() if value}
 
 
-def _user(number: int) -> str:
+def _describe_user(uid: int) -> str:
     try:
-        return f"user {pwd.getpwuid(number).pw_name}"
+        return f"user {pwd.getpwuid(uid).pw_name}"
     except KeyError:
-        return f"user {number}"
+        return f"user {uid}"

@@ -1,10 +1,11 @@
-"""Salted hashes of texts, whose salts can be deleted.
+"""Salted hashes of names and keys, with salts that can be deleted individually.
 
-Each name has a salt of its own, and so has each key under a name. As long as the salt is there, a
-text that is known leads to its hash. Without it, no guess can be checked, not even the right one.
+Every name has its own salt, and so does every key within a name. While the salt exists, anyone who
+knows the name can compute its hash. Once the salt is deleted, even a correct guess cannot be
+confirmed.
 
-The salts are in an SQLite database. It has no text either: a salt is found by a hash with a secret
-that is in the same file.
+The salts are stored in an SQLite database that contains no plaintext either: each salt is indexed
+by a keyed hash of its name, and the hash key is stored in the same database.
 """
 
 from __future__ import annotations
@@ -19,26 +20,30 @@ from urllib.parse import quote
 SALT_BYTES = 16
 HASH_BYTES = 16
 
-BUSY_SECONDS = 5.0
-"""The most seconds for which a change waits for commands that read the salts."""
+BUSY_TIMEOUT_SECONDS = 5.0
+"""Maximum time that a write waits for other processes that are reading the database."""
 
-WHOLE = b""
-"""Where the salts of keys have the hash of their key, that of a name has this."""
+NO_KEY = b""
+"""The value of the `key` column in the row that holds the salt of the name itself."""
 
 
 class Salts:
-    """The salts in a file. Every method may raise `sqlite3.Error`."""
+    """A salt database. Every method may raise `sqlite3.Error`."""
 
-    def __init__(self, path: Path, *, writes: bool) -> None:
-        """Open them; with `writes`, make the file if there is none."""
-        if writes:
+    def __init__(self, path: Path, *, writable: bool) -> None:
+        """Open the database. If `writable` is true, create it if necessary."""
+        if writable:
             os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
-        where = f"file:{quote(str(path.absolute()))}?mode={'rw' if writes else 'ro'}"
+        address = f"file:{quote(str(path.absolute()))}?mode={'rw' if writable else 'ro'}"
         self._database = sqlite3.connect(
-            where, uri=True, timeout=BUSY_SECONDS, isolation_level=None, check_same_thread=False
+            address,
+            uri=True,
+            timeout=BUSY_TIMEOUT_SECONDS,
+            isolation_level=None,
+            check_same_thread=False,
         )
         self._execute = self._database.execute
-        if writes:
+        if writable:
             self._execute("PRAGMA journal_mode=WAL")
             self._execute("PRAGMA secure_delete=ON")
             self._execute(
@@ -46,75 +51,77 @@ class Salts:
                 " PRIMARY KEY (name, key)) WITHOUT ROWID"
             )
             self._execute("CREATE TABLE IF NOT EXISTS notes (what TEXT PRIMARY KEY, value)")
-            if self.note("secret") is None:
-                self.set_note("secret", os.urandom(32))
-        secret = self.note("secret")
+            if self.get_metadata("secret") is None:
+                self.set_metadata("secret", os.urandom(32))
+        secret = self.get_metadata("secret")
         assert isinstance(secret, bytes)
         self._secret = secret
 
     def close(self) -> None:
         self._database.close()
 
-    def note(self, what: str) -> bytes | str | None:
-        """Something that is kept beside the salts."""
-        found = self._execute("SELECT value FROM notes WHERE what = ?", (what,)).fetchone()
-        return None if found is None else found[0]
+    def get_metadata(self, field: str) -> bytes | str | None:
+        row = self._execute("SELECT value FROM notes WHERE what = ?", (field,)).fetchone()
+        return None if row is None else row[0]
 
-    def set_note(self, what: str, value: bytes | str) -> None:
-        """Keep it. A power failure may bring the former value back."""
+    def set_metadata(self, field: str, value: bytes | str) -> None:
+        """Store a metadata value without an fsync, so a power failure may roll the update back."""
         self._execute("PRAGMA synchronous=NORMAL")
-        self._execute("INSERT OR REPLACE INTO notes VALUES (?, ?)", (what, value))
+        self._execute("INSERT OR REPLACE INTO notes VALUES (?, ?)", (field, value))
 
     def find(self, name: str, key: str | None = None) -> str | None:
-        """The hash of a name, or of a key under it; None when there is no salt for it."""
-        found = self._execute(
-            "SELECT salt FROM salts WHERE name = ? AND key = ?", self._place(name, key)
+        """Return the hash of `name`, or of `key` within `name`. Return None if there is no salt."""
+        row = self._execute(
+            "SELECT salt FROM salts WHERE name = ? AND key = ?", self._row_key(name, key)
         ).fetchone()
-        return None if found is None else _hashed(name if key is None else key, found[0]).hex()
+        return None if row is None else _keyed_hash(name if key is None else key, row[0]).hex()
 
-    def hash(self, name: str, key: str | None = None, *, keeps: bool = True) -> str:
-        """The same, with a new salt where there is none. On return, that is on the disk; or nowhere
-        if this does not keep it.
+    def hash(self, name: str, key: str | None = None, *, store_salt: bool = True) -> str:
+        """Return the hash of `name`, or of `key` within `name`, generating a salt if necessary.
+
+        A new salt is on disk when this returns. If `store_salt` is false, a new salt is discarded.
         """
-        found = self.find(name, key)
-        if found is not None:
-            return found
+        existing = self.find(name, key)
+        if existing is not None:
+            return existing
         salt = os.urandom(SALT_BYTES)
-        if keeps:
+        if store_salt:
             self._execute("PRAGMA synchronous=FULL")
-            self._execute("INSERT INTO salts VALUES (?, ?, ?)", (*self._place(name, key), salt))
-        return _hashed(name if key is None else key, salt).hex()
+            self._execute("INSERT INTO salts VALUES (?, ?, ?)", (*self._row_key(name, key), salt))
+        return _keyed_hash(name if key is None else key, salt).hex()
 
     def forget(self, name: str, key: str | None = None) -> None:
-        """Delete the salt of a key; or that of a name, with those of all keys under it."""
-        place = self._place(name, key)
+        """Delete the salt of `key`. If `key` is None, delete the salts of `name` and all its
+        keys.
+        """
+        row_key = self._row_key(name, key)
         if key is None:
-            self._execute("DELETE FROM salts WHERE name = ?", place[:1])
+            self._execute("DELETE FROM salts WHERE name = ?", row_key[:1])
         else:
-            self._execute("DELETE FROM salts WHERE name = ? AND key = ?", place)
-        self._clean()
+            self._execute("DELETE FROM salts WHERE name = ? AND key = ?", row_key)
+        self._truncate_wal()
 
-    def forget_others(self, names: Iterable[str]) -> None:
-        """Delete the salts of all names but these, with those of the keys under them."""
-        kept = {self._place(name)[0] for name in names}
-        known = [name for (name,) in self._execute("SELECT DISTINCT name FROM salts")]
+    def forget_all_except(self, names: Iterable[str]) -> None:
+        """Delete all salts except those of `names` and their keys."""
+        retained = {self._row_key(name)[0] for name in names}
+        stored = [name for (name,) in self._execute("SELECT DISTINCT name FROM salts")]
         self._execute("BEGIN IMMEDIATE")
         with self._database:
-            gone = [(name,) for name in known if name not in kept]
-            self._database.executemany("DELETE FROM salts WHERE name = ?", gone)
-        self._clean()
+            obsolete = [(name,) for name in stored if name not in retained]
+            self._database.executemany("DELETE FROM salts WHERE name = ?", obsolete)
+        self._truncate_wal()
 
-    def _clean(self) -> None:
-        """Leave nothing in SQLite's own log."""
+    def _truncate_wal(self) -> None:
+        """Empty SQLite's write-ahead log, which may still contain deleted salts."""
         busy, *_ = self._execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         if busy:
-            raise sqlite3.OperationalError("another program reads the salts")
+            raise sqlite3.OperationalError("another process is reading the salt database")
 
-    def _place(self, name: str, key: str | None = None) -> tuple[bytes, bytes]:
-        """Where the salt is."""
-        below = WHOLE if key is None else _hashed(key, self._secret)
-        return _hashed(name, self._secret), below
+    def _row_key(self, name: str, key: str | None = None) -> tuple[bytes, bytes]:
+        """Return the primary key of the row that holds the salt."""
+        key_hash = NO_KEY if key is None else _keyed_hash(key, self._secret)
+        return _keyed_hash(name, self._secret), key_hash
 
 
-def _hashed(text: str, key: bytes) -> bytes:
+def _keyed_hash(text: str, key: bytes) -> bytes:
     return blake2b(text.encode(errors="surrogatepass"), key=key, digest_size=HASH_BYTES).digest()

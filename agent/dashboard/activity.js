@@ -1,59 +1,59 @@
-// What happens: whether members have the same data, and the events of the cluster.
+// The convergence panel and the cluster's event feed.
 
-import { ask } from "./agent.js";
-import { Component, Sign, all, count, html, listed } from "./page.js";
+import { request } from "./agent.js";
+import { Component, StatusIcon, allOf, pluralize, html, formatList } from "./page.js";
 
-/** Who holds all data that this agent has, now and at the last looks. */
+/** Shows which members have all of this agent's data, currently and in recent polls. */
 export function Convergence({ live, agreement, history }) {
   const { holding, lacking } = agreement ?? { holding: [live.name], lacking: [] };
   const running = holding.length + lacking.length;
-  const said = !agreement ? "…" : lacking.length
-    ? `${listed(lacking)} ${lacking.length === 1 ? "does" : "do"} not have all data yet.`
+  const summary = !agreement ? "…" : lacking.length
+    ? `${formatList(lacking)} ${lacking.length === 1 ? "does" : "do"} not have all data yet.`
     : running === 1
-      ? "There is no other member to have the data."
-      : `${all(running, "running member")} have all data.`;
+      ? "There are no other members to replicate to."
+      : `${allOf(running, "running member")} have all data.`;
   return html`<section class="panel convergence">
-    <header><h2>Convergence</h2><span class="mono soft" title="The digest of the data: equal where the data is">
+    <header><h2>Convergence</h2><span class="mono soft" title="Digest of the data. Members with the same data have the same digest.">
       ${live.digest.slice(0, 12)}</span></header>
-    <p>${said}</p>
+    <p>${summary}</p>
     <div class="squares" aria-hidden="true">
       ${[...holding, ...lacking].slice(0, 400).map(
         (name) => html`<i key=${name} title=${name} class=${lacking.includes(name) ? "lacking" : ""} />`,
       )}
     </div>
     <svg class="history" viewBox="0 0 120 20" preserveAspectRatio="none" role="img"
-      aria-label="The share of members that had all data, at the last ${history.length} looks">
-      ${history.map((share, index) => {
-        const high = Math.max(1, 20 * share);
+      aria-label="Fraction of members with all data in the last ${history.length} polls">
+      ${history.map((fraction, index) => {
+        const height = Math.max(1, 20 * fraction);
         const x = 120 - 2 * (history.length - index);
-        return html`<rect class=${share < 1 ? "lacking" : ""} x=${x} y=${20 - high} width="1.5" height=${high} />`;
+        return html`<rect class=${fraction < 1 ? "lacking" : ""} x=${x} y=${20 - height} width="1.5" height=${height} />`;
       })}
     </svg>
   </section>`;
 }
 
-const MEMBER = {
+const MEMBER_EVENTS = {
   MemberJoined: ["alive", "joined"],
   MemberSuspected: ["suspect", "is suspected"],
-  MemberRecovered: ["alive", "is alive after all"],
+  MemberRecovered: ["alive", "has recovered"],
   MemberFailed: ["failed", "has failed"],
   MemberLeft: ["left", "left"],
   MemberUpdated: ["alive", "changed its tags or address"],
-  NameConflict: ["suspect", "has a name that another process wants too"],
+  NameConflict: ["suspect", "has a name conflict with another process"],
 };
 
-/** An event as its sign and its words. */
-function told(event) {
-  const [sign, what] = MEMBER[event.event] ?? ["", event.event];
+/** Returns the icon, subject and description of an event. */
+function describeEvent(event) {
+  const [icon, description] = MEMBER_EVENTS[event.event] ?? ["", event.event];
   switch (event.kind) {
     case "member":
-      return [sign, event.member.name, what];
+      return [icon, event.member.name, description];
     case "event":
-      return ["news", event.topic, `from ${event.origin}: ${JSON.stringify(event.payload)}`];
+      return ["broadcast", event.topic, `from ${event.origin}: ${JSON.stringify(event.payload)}`];
     case "lost":
-      return ["suspect", event.origin, `sent ${count(event.missed, "broadcast")} that could not be had`];
+      return ["suspect", event.origin, `sent ${pluralize(event.missed, "broadcast")} that could not be recovered`];
     case "lagged":
-      return ["suspect", "this page", `was too slow for ${count(event.missed, "event")}`];
+      return ["suspect", "this page", `fell behind and missed ${pluralize(event.missed, "event")}`];
     case "log":
       return [event.level === "INFO" ? "left" : "suspect", "log", event.message];
     default:
@@ -62,7 +62,7 @@ function told(event) {
 }
 
 export class Events extends Component {
-  state = { find: "", frozen: null, problem: "" };
+  state = { filter: "", frozen: null, problem: "" };
 
   pause() {
     this.setState({ frozen: this.state.frozen ? null : this.props.events });
@@ -74,7 +74,7 @@ export class Events extends Component {
     const topic = form.topic.value;
     const payload = form.payload.value;
     try {
-      await ask("POST", "v1/broadcast", { body: JSON.stringify(payload ? { topic, payload } : { topic }) });
+      await request("POST", "v1/broadcast", { body: JSON.stringify(payload ? { topic, payload } : { topic }) });
       form.reset();
       this.setState({ problem: "" });
     } catch (problem) {
@@ -82,34 +82,34 @@ export class Events extends Component {
     }
   }
 
-  render({ events }, { find, frozen, problem }) {
+  render({ events }, { filter, frozen, problem }) {
     const shown = frozen ?? events;
     const newer = frozen ? events.filter((event) => event.number > (frozen[0]?.number ?? 0)).length : 0;
-    const wanted = find.toLowerCase();
+    const needle = filter.toLowerCase();
     const rows = shown
-      .map((event) => [event, told(event)])
-      .filter(([, words]) => words.join(" ").toLowerCase().includes(wanted));
+      .map((event) => [event, describeEvent(event)])
+      .filter(([, text]) => text.join(" ").toLowerCase().includes(needle));
     return html`<section class="panel events" id="events">
       <header>
         <h2>Events</h2>
-        <input type="search" placeholder="filter" aria-label="Filter events" value=${find}
-          onInput=${(event) => this.setState({ find: event.target.value })} />
+        <input type="search" placeholder="filter" aria-label="Filter events" value=${filter}
+          onInput=${(event) => this.setState({ filter: event.target.value })} />
         <button id="pause" aria-pressed=${Boolean(frozen)} onClick=${() => this.pause()}>
-          ${frozen ? `Go on${newer ? ` (${newer} new)` : ""}` : "Pause"}</button>
+          ${frozen ? `Resume${newer ? ` (${newer} new)` : ""}` : "Pause"}</button>
       </header>
-      ${!rows.length && html`<p class="soft">${events.length ? "No event matches the filter." : "Nothing has happened since this page was opened."}</p>`}
-      <ul class="rows scroll" tabindex="0" aria-label="Events, the latest first">
+      ${!rows.length && html`<p class="soft">${events.length ? "No event matches the filter." : "No events since this page was opened."}</p>`}
+      <ul class="rows scroll" tabindex="0" aria-label="Events, newest first">
         ${rows.map(
-          ([event, [sign, subject, words]]) => html`<li key=${event.number}>
-            <${Sign} state=${sign} />
-            <span><b>${subject}</b> <bdi>${words}</bdi></span>
+          ([event, [icon, subject, text]]) => html`<li key=${event.number}>
+            <${StatusIcon} state=${icon} />
+            <span><b>${subject}</b> <bdi>${text}</bdi></span>
             <time>${event.time}</time>
           </li>`,
         )}
       </ul>
       <form class="line" onSubmit=${(event) => this.broadcast(event)}>
-        <input name="topic" required placeholder="topic" aria-label="Topic of a broadcast" />
-        <input name="payload" placeholder="text for all members" aria-label="Text of a broadcast" />
+        <input name="topic" required placeholder="topic" aria-label="Broadcast topic" />
+        <input name="payload" placeholder="message" aria-label="Broadcast message" />
         <button>Broadcast</button>
       </form>
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}

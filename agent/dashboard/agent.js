@@ -1,6 +1,6 @@
-// Requests to the agent that this page comes from.
+// The HTTP client for the agent that served this page.
 
-/** The agent refused a request, or did not answer: then the status is 0. */
+/** An error response from the agent. The status is 0 if the agent did not respond. */
 export class Problem extends Error {
   constructor(status, detail) {
     super(detail);
@@ -8,19 +8,19 @@ export class Problem extends Error {
   }
 }
 
-/** The address of a route. Names go into the query, where browsers leave dots as they are. */
-export function address(path, query = {}) {
+/** Builds the URL of a route. Names go in the query, because browsers resolve ".." in a path. */
+export function buildUrl(path, query = {}) {
   const text = new URLSearchParams(query).toString();
   return text ? `${path}?${text}` : path;
 }
 
-/** The object in an answer; a `Problem` for any error. */
-export async function ask(method, path, { query, body, headers } = {}) {
+/** Sends a request and returns the JSON object in the response. Throws `Problem` on failure. */
+export async function request(method, path, { query, body, headers } = {}) {
   let response;
   try {
-    response = await fetch(address(path, query), { method, body, headers });
+    response = await fetch(buildUrl(path, query), { method, body, headers });
   } catch {
-    throw new Problem(0, "the agent does not answer");
+    throw new Problem(0, "the agent is not responding");
   }
   const text = await response.text();
   const isJson = /json/.test(response.headers.get("Content-Type"));
@@ -29,29 +29,29 @@ export async function ask(method, path, { query, body, headers } = {}) {
   return content;
 }
 
-export const read = (path, query) => ask("GET", path, { query });
+export const read = (path, query) => request("GET", path, { query });
 
-/** Have the browser keep a token. */
+/** Stores a token in the browser's login cookie. */
 export const logIn = (token) =>
-  ask("POST", "v1/login", { headers: { Authorization: `Bearer ${token}` } });
+  request("POST", "v1/login", { headers: { Authorization: `Bearer ${token}` } });
 
-/** Have the browser forget it. */
-export const logOut = () => ask("DELETE", "v1/login");
+/** Deletes the login cookie. */
+export const logOut = () => request("DELETE", "v1/login");
 
-/** A function that does some work, which a `Problem` ends: the stream says then what is wrong. A call
- * while it is under way has it done once more after that. */
-export function inTurn(work) {
+/** Wraps `work` so that it never runs concurrently: calls made while it runs cause one more run.
+ * A `Problem` is ignored, because the live stream reports the same failure. */
+export function coalesced(work) {
   let running = false;
-  let again = false;
+  let rerun = false;
   return async () => {
-    again = running;
+    rerun = running;
     if (running || document.hidden) return;
     running = true;
     try {
       do {
-        again = false;
+        rerun = false;
         await work();
-      } while (again);
+      } while (rerun);
     } catch (problem) {
       if (!(problem instanceof Problem)) throw problem;
     } finally {
@@ -60,13 +60,14 @@ export function inTurn(work) {
   };
 }
 
-const SILENCE = 5000; // ms without a word, after which the agent counts as gone: it has one a second
-const ANSWER = 2000; // ms that it then has to answer another request
-const PAUSE = 1000; // ms before it is called again
+const STREAM_TIMEOUT_MS = 5000; // The agent sends a message every second.
+const PROBE_TIMEOUT_MS = 2000; // Applies to the request that diagnoses a failed stream.
+const RECONNECT_DELAY_MS = 1000;
 
-/** Follows the agent while the page is visible. A browser has few connections for all its tabs. */
-export class Live {
-  /** `onMessage` gets each event, and `onProblem` why there are none. */
+/** The agent's event stream. It is open only while the page is visible, because all tabs of a
+ * browser share a small number of connections. */
+export class LiveStream {
+  /** Calls `onMessage` with each event, and `onProblem` with the reason when the stream fails. */
   constructor(onMessage, onProblem) {
     this.onMessage = onMessage;
     this.onProblem = onProblem;
@@ -79,11 +80,11 @@ export class Live {
     if (document.hidden) return;
     this.source = new EventSource("v1/dashboard/live");
     this.source.onmessage = (event) => {
-      this.expect();
+      this.resetTimeout();
       this.onMessage(JSON.parse(event.data));
     };
     this.source.onerror = () => this.fail();
-    this.expect();
+    this.resetTimeout();
   }
 
   stop() {
@@ -91,24 +92,25 @@ export class Live {
     this.source?.close();
   }
 
-  expect() {
+  resetTimeout() {
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.fail(), SILENCE);
+    this.timer = setTimeout(() => this.fail(), STREAM_TIMEOUT_MS);
   }
 
-  /** An `EventSource` does not say what is wrong, so another request finds out. */
+  /** Handles a stream failure. `EventSource` hides the cause, so a separate request determines it. */
   async fail() {
     this.stop();
     try {
       await Promise.race([
         read("v1/dashboard/suspicions"),
-        new Promise((_, reject) => setTimeout(reject, ANSWER, new Problem(0, "the agent does not answer"))),
+        new Promise((_, reject) => setTimeout(reject, PROBE_TIMEOUT_MS, new Problem(0, "the agent is not responding"))),
       ]);
     } catch (problem) {
       this.onProblem(problem);
-      if (problem.status === 401 || problem.status === 403) return; // until there is another token
+      // Do not reconnect until the user enters another token.
+      if (problem.status === 401 || problem.status === 403) return;
     }
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.start(), PAUSE);
+    this.timer = setTimeout(() => this.start(), RECONNECT_DELAY_MS);
   }
 }

@@ -1,82 +1,84 @@
-// The page: what the agent says goes in here, and each panel shows a part of it.
+// The root component. It holds the state received from the agent and passes it to the panels.
 
 import { Convergence, Events } from "./activity.js";
-import { Live, inTurn, logOut, read } from "./agent.js";
-import { CheckUp } from "./checkup.js";
+import { LiveStream, coalesced, logOut, read } from "./agent.js";
+import { DiagnosticsDialog } from "./diagnostics.js";
 import { Coordination, PresenceDialog } from "./coordination.js";
 import { Data } from "./data.js";
 import { Header } from "./header.js";
-import { Help, follow } from "./keys.js";
+import { Help, handleShortcut } from "./shortcuts.js";
 import { Login } from "./login.js";
 import { MemberDialog, Members, Suspicions } from "./members.js";
-import { Component, html, leaveFilter, render } from "./page.js";
+import { Component, html, focusFirstRow, render } from "./page.js";
 import { ServiceDialog, Services } from "./services.js";
 
-const EVENTS_MOST = 500;
-const LOOKS = 60; // looks at the convergence that are drawn
-const SLOW = 5000; // ms between two looks at what the agent has to ask others for
+const MAX_EVENTS = 500;
+const HISTORY_LENGTH = 60; // The number of polls in the convergence chart.
+const POLL_INTERVAL_MS = 5000; // For data that the agent must fetch from other members.
 
 class App extends Component {
   state = {
     live: null, lost: false, login: null, dialog: "", member: "", service: "", topic: null,
     agreement: null, history: [], cases: [], unreached: [], events: [], services: [],
-    agreed: { presence: [], leaders: [], limits: [] },
+    coordination: { presence: [], leaders: [], limits: [] },
   };
   number = 0;
 
   componentDidMount() {
-    this.live = new Live((event) => this.hear(event), (problem) => this.fail(problem));
+    this.live = new LiveStream((event) => this.onEvent(event), (problem) => this.onProblem(problem));
     setInterval(() => {
       if (!this.state.live || this.state.lost) return;
-      this.lookAtMembers();
-      this.lookAtData();
-      this.lookAtAgreed();
-    }, SLOW);
+      this.pollMembers();
+      this.pollData();
+      this.pollCoordination();
+    }, POLL_INTERVAL_MS);
     document.addEventListener("keydown", (event) => {
       const field = event.target.closest("input, textarea, select");
       const isFilter = field?.type === "search";
-      if (event.key === "Escape" && !(isFilter && field.value)) field?.blur(); // a browser empties filters
-      if (event.key === "ArrowDown" && isFilter && leaveFilter(field)) event.preventDefault();
+      // The browser clears a non-empty search field on Escape, so keep the focus in that case.
+      if (event.key === "Escape" && !(isFilter && field.value)) field?.blur();
+      if (event.key === "ArrowDown" && isFilter && focusFirstRow(field)) event.preventDefault();
       const typing = field || event.target.closest("dialog");
       if (typing || event.ctrlKey || event.metaKey || event.altKey) return;
-      if (this.follow(event.key)) event.preventDefault();
+      if (this.handleShortcut(event.key)) event.preventDefault();
     });
   }
 
-  follow = (key) => follow(key, (dialog) => this.setState({ dialog }));
+  handleShortcut = (key) => handleShortcut(key, (dialog) => this.setState({ dialog }));
 
-  hear(event) {
+  onEvent(event) {
     if (event.kind === "same") return this.state.lost && this.setState({ lost: false });
     if (event.kind === "state") {
-      const before = this.state.live;
-      if (!before) this.lookAtMembers();
-      if (!before) this.lookAtAgreed();
-      if (before?.version !== event.version) this.lookAtData();
+      const previous = this.state.live;
+      if (!previous) this.pollMembers();
+      if (!previous) this.pollCoordination();
+      if (previous?.version !== event.version) this.pollData();
       document.title = `${event.name} · coterie`;
       this.setState({ live: event, lost: false, login: null });
       return;
     }
-    const told = { ...event, number: ++this.number, time: new Date().toLocaleTimeString("en-GB") };
-    this.setState(({ events }) => ({ events: [told, ...events].slice(0, EVENTS_MOST) }));
-    if (event.kind === "member") this.lookAtMembers();
+    const entry = { ...event, number: ++this.number, time: new Date().toLocaleTimeString("en-GB") };
+    this.setState(({ events }) => ({ events: [entry, ...events].slice(0, MAX_EVENTS) }));
+    if (event.kind === "member") this.pollMembers();
   }
 
-  fail(problem) {
+  onProblem(problem) {
     if (problem.status === 401) this.setState({ login: "" });
     else if (problem.status === 403) this.setState({ login: problem.message });
     else this.setState({ lost: true });
   }
 
-  /** Ask for what the agent has to ask others for. */
-  lookAtMembers = inTurn(async () => {
+  /** Fetches suspicions and reachability, for which the agent queries the other members. */
+  pollMembers = coalesced(async () => {
     const { cases } = await read("v1/dashboard/suspicions");
     this.setState({ cases });
-    const { unreached } = await read("v1/reachability"); // takes a second if a member is silent
+    // This request takes a second if a member is unresponsive.
+    const { unreached } = await read("v1/reachability");
     this.setState({ unreached });
   });
 
-  /** Ask what follows from the data: who holds it, and which services there are. */
-  lookAtData = inTurn(async () => {
+  /** Fetches the state that depends on the data: convergence and the list of services. */
+  pollData = coalesced(async () => {
     const [agreement, { services }] = await Promise.all([read("v1/dashboard/agreement"), read("v1/services")]);
     const running = agreement.holding.length + agreement.lacking.length;
     this.setState(({ history }) => ({
@@ -84,18 +86,18 @@ class App extends Component {
     }));
   });
 
-  /** Ask what members agree on. */
-  lookAtAgreed = inTurn(async () => this.setState({ agreed: await read("v1/dashboard/coordination") }));
+  /** Fetches presence, leaders and rate limits. */
+  pollCoordination = coalesced(async () => this.setState({ coordination: await read("v1/dashboard/coordination") }));
 
-  render(_, { live, lost, login, dialog, member, service, topic, agreement, agreed, history, cases, unreached, events, services }) {
-    if (login !== null) return html`<${Login} why=${login} onDone=${() => this.live.start()} />`;
-    if (!live) return html`<main class="login"><p class="soft">${lost ? "The agent does not answer." : "…"}</p></main>`;
+  render(_, { live, lost, login, dialog, member, service, topic, agreement, coordination, history, cases, unreached, events, services }) {
+    if (login !== null) return html`<${Login} reason=${login} onDone=${() => this.live.start()} />`;
+    if (!live) return html`<main class="login"><p class="soft">${lost ? "The agent is not responding." : "…"}</p></main>`;
     const onOpen = (name) => this.setState({ member: name });
     const onClose = () => this.setState({ member: "", service: "", topic: null, dialog: "" });
-    const chosen = live.members.find((each) => each.name === member);
+    const selected = live.members.find((each) => each.name === member);
     return html`<div class="page ${lost ? "lost" : ""}">
       <${Header} live=${live} agreement=${agreement} unreached=${unreached} services=${services} lost=${lost}
-        onKey=${this.follow} onLogOut=${() => logOut().then(() => this.live.start())} />
+        onKey=${this.handleShortcut} onLogOut=${() => logOut().then(() => this.live.start())} />
       <main>
         <${Members} live=${live} unreached=${unreached} onOpen=${onOpen} />
         <div class="column">
@@ -104,13 +106,13 @@ class App extends Component {
         </div>
         <${Events} events=${events} />
         <${Services} services=${services} onOpen=${(name) => this.setState({ service: name })} />
-        <${Coordination} ...${agreed} onOpen=${(name) => this.setState({ topic: name })} />
+        <${Coordination} ...${coordination} onOpen=${(name) => this.setState({ topic: name })} />
         <${Data} live=${live} />
       </main>
-      ${chosen && html`<${MemberDialog} key=${chosen.id} member=${chosen} onClose=${onClose} />`}
+      ${selected && html`<${MemberDialog} key=${selected.id} member=${selected} onClose=${onClose} />`}
       ${service && html`<${ServiceDialog} key=${service} name=${service} onClose=${onClose} />`}
       ${topic !== null && html`<${PresenceDialog} key=${topic} topic=${topic} onClose=${onClose} />`}
-      ${dialog === "check-up" && html`<${CheckUp} onClose=${onClose} />`}
+      ${dialog === "diagnostics" && html`<${DiagnosticsDialog} onClose=${onClose} />`}
       ${dialog === "help" && html`<${Help} onClose=${onClose} />`}
     </div>`;
   }

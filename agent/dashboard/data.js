@@ -1,48 +1,49 @@
-// The data: all names, and what is under one, a hundred rows at a time.
+// The data browser: a paged list of names, and the contents of the selected name.
 
-import { ask, address, read } from "./agent.js";
+import { buildUrl, read, request } from "./agent.js";
 import { Operations } from "./operations.js";
 import { Component, Label, compareNames, html } from "./page.js";
 import { Values } from "./values.js";
 
-const ROWS = 100; // the rows of a page, as the agent has it
-const PAUSE = 400; // ms between a change of the data, or of a filter, and the next look
+const PAGE_ROWS = 100; // Must match the agent's page size.
+const RELOAD_DELAY_MS = 400; // Debounces reloads after the data or the filter changes.
 
-/** Reads the rows at a place, page by page, and again when the data has changed. */
-class Pages extends Component {
+/** Base class that loads the rows of `selection` page by page, and reloads when the data changes. */
+class PagedList extends Component {
   state = { page: null, problem: "", find: "", starts: [""] };
-  latest = 0;
+  latestRequest = 0;
 
   componentDidMount() {
     this.load();
   }
 
-  componentDidUpdate(before) {
-    if (before.version !== this.props.version) this.loadSoon();
+  componentDidUpdate(previous) {
+    if (previous.version !== this.props.version) this.loadSoon();
   }
 
   componentWillUnmount() {
     clearTimeout(this.timer);
-    this.latest = -1;
+    this.latestRequest = -1;
   }
 
   loadSoon() {
-    this.timer ??= setTimeout(() => this.load(), PAUSE);
+    this.timer ??= setTimeout(() => this.load(), RELOAD_DELAY_MS);
   }
 
   async load() {
     clearTimeout(this.timer);
     this.timer = null;
-    const number = ++this.latest;
+    const number = ++this.latestRequest;
     const { find, starts } = this.state;
-    let news;
+    let update;
     try {
-      const page = await read("v1/dashboard/data", { ...this.props.of, start: starts.at(-1), find });
-      news = { page, problem: "" };
+      const page = await read("v1/dashboard/data", { ...this.props.selection, start: starts.at(-1), find });
+      update = { page, problem: "" };
     } catch (problem) {
-      news = { problem: problem.message };
+      update = { problem: problem.message };
     }
-    if (number === this.latest) this.setState(news); // else there is a later question
+    // Discard the response if a newer request has been sent.
+    if (number === this.latestRequest) this.setState(update);
   }
 
   find(text) {
@@ -50,50 +51,50 @@ class Pages extends Component {
     this.loadSoon();
   }
 
-  turn(starts) {
+  goToPage(starts) {
     this.setState({ starts }, () => this.load());
   }
 
-  /** The filter, and the way to the other pages. */
+  /** Renders the search field and the pagination buttons. */
   filter(what) {
     const { page, find, starts } = this.state;
-    const first = (starts.length - 1) * ROWS + 1;
+    const first = (starts.length - 1) * PAGE_ROWS + 1;
     const rows = page?.rows.length ?? 0;
     return html`<div class="line">
       <input type="search" placeholder="find ${what}" aria-label="Find ${what}" value=${find}
         onInput=${(event) => this.find(event.target.value)} />
       ${(starts.length > 1 || page?.next) && html`
-        <button aria-label="Page before" disabled=${starts.length === 1} onClick=${() => this.turn(starts.slice(0, -1))}>‹</button>
+        <button aria-label="Previous page" disabled=${starts.length === 1} onClick=${() => this.goToPage(starts.slice(0, -1))}>‹</button>
         <span class="soft">${first.toLocaleString("en")}–${(first + rows - 1).toLocaleString("en")}
           ${page?.type && !find && ` of ${page.entries.toLocaleString("en")}`}</span>
-        <button aria-label="Next page" disabled=${!page?.next} onClick=${() => this.turn([...starts, page.next])}>›</button>`}
+        <button aria-label="Next page" disabled=${!page?.next} onClick=${() => this.goToPage([...starts, page.next])}>›</button>`}
     </div>`;
   }
 }
 
-class Names extends Pages {
+class Names extends PagedList {
   render({ open, onOpen }, { page, problem, find }) {
     return html`<div class="names">
       ${this.filter("a name")}
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
-      ${page && !page.rows.length && html`<p class="soft">${find ? "No name contains this." : "There is no data yet."}</p>`}
+      ${page && !page.rows.length && html`<p class="soft">${find ? "No name matches the filter." : "There is no data yet."}</p>`}
       ${page && html`<${Values} rows=${page.rows} open=${open} onOpen=${onOpen} />`}
     </div>`;
   }
 }
 
-class Value extends Pages {
-  state = { ...this.state, sent: "", failed: "", sure: false };
+class Value extends PagedList {
+  state = { ...this.state, sent: "", failed: "", confirming: false };
 
-  /** Carry out an operation, and say how it went. */
+  /** Sends a write request, shows the outcome, and returns whether it succeeded. */
   send = async (method, path, query, body) => {
     if (!this.state.page.path.every((step) => step.is_text)) {
-      this.setState({ failed: "Only a program can change what is under a key of bytes." });
+      this.setState({ failed: "The dashboard cannot edit values under a binary key." });
       return false;
     }
     try {
-      await ask(method, path, { query, body, headers: { Prefer: "return=minimal" } });
-      this.setState({ sent: `${method} /${decodeURIComponent(address(path, query)).slice(0, 300)}`, failed: "" });
+      await request(method, path, { query, body, headers: { Prefer: "return=minimal" } });
+      this.setState({ sent: `${method} /${decodeURIComponent(buildUrl(path, query)).slice(0, 300)}`, failed: "" });
       this.load();
       return true;
     } catch (problem) {
@@ -102,9 +103,9 @@ class Value extends Pages {
     }
   };
 
-  /** Delete everything here, and show what is around it. */
+  /** Deletes the selected value after confirmation, and then opens its parent. */
   async drop(path) {
-    if (!this.state.sure) return this.setState({ sure: true });
+    if (!this.state.confirming) return this.setState({ confirming: true });
     const [{ key: name }, ...inner] = path;
     const done = inner.length
       ? await this.send("POST", "v1/ormaps", { name }, JSON.stringify({ path: inner.map((step) => step.key), delete: true }))
@@ -112,7 +113,7 @@ class Value extends Pages {
     if (done) this.props.onOpen(inner.length ? { place: path.at(-2).place } : {});
   }
 
-  render({ onOpen, others }, { page, problem, sent, failed, sure }) {
+  render({ onOpen, others }, { page, problem, sent, failed, confirming }) {
     if (problem) return html`<div class="value-pane"><p class="problem" role="alert">${problem}</p></div>`;
     if (!page) return html`<div class="value-pane" />`;
     const { path, type } = page;
@@ -124,8 +125,8 @@ class Value extends Pages {
             : html`<bdi><${Label} text=${step.key} /></bdi>`)}
           <span class="soft"> ${type}</span></h3>
         ${page.entries > 0 && html`<button class="quiet danger"
-          onClick=${() => this.drop(path)} onBlur=${() => this.setState({ sure: false })}>
-          ${sure ? "Yes, delete everything here" : "Delete"}</button>`}
+          onClick=${() => this.drop(path)} onBlur=${() => this.setState({ confirming: false })}>
+          ${confirming ? "Yes, delete everything here" : "Delete"}</button>`}
       </header>
       <${Operations} page=${page} send=${this.send} others=${others} onOpen=${onOpen}
         filter=${() => this.filter(type === "set" ? "an element" : "a key")} />
@@ -138,8 +139,8 @@ class Value extends Pages {
 
 const TYPES = ["counter", "set", "map", "register", "flag", "mvregister", "gcounter", "bounded", "ormap"];
 
-/** Opens a name that need not exist: its first change makes it. */
-function New({ onNew }) {
+/** A form that opens a name, which does not have to exist. The first write creates it. */
+function NewName({ onNew }) {
   const submit = (event) => {
     event.preventDefault();
     onNew({ name: event.target.name.value, type: event.target.type.value });
@@ -152,43 +153,43 @@ function New({ onNew }) {
   </form>`;
 }
 
-/** What the command has to be told, unless it finds this agent by itself. */
-const setting = location.host === "127.0.0.1:7848" ? "" : `export COTERIE_AGENT=${location.origin}\n`;
+/** The shell line that points the CLI at this agent. Empty if the agent has the default address. */
+const agentExport = location.host === "127.0.0.1:7848" ? "" : `export COTERIE_AGENT=${location.origin}\n`;
 
 function Empty({ live }) {
   return html`<div class="value-pane hint">
-    <p>Choose a name to see and change what is under it. To make one, open it here, or type in a shell:</p>
-    <pre>${setting}${live.token ? "export COTERIE_TOKEN=…\n" : ""}coterie counter increment visits 5
+    <p>Select a name to view and edit its value. To create a name, use the form above or run in a shell:</p>
+    <pre>${agentExport}${live.token ? "export COTERIE_TOKEN=…\n" : ""}coterie counter increment visits 5
 coterie set add online alice
 coterie map put config theme dark</pre>
   </div>`;
 }
 
-/** What the address of the page says is open, so that it can be sent and read again. */
-const opened = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
+/** Reads the selection from the URL fragment, so that it survives a reload and can be shared. */
+const selectionFromUrl = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
 
 export class Data extends Component {
-  state = { of: opened() };
+  state = { selection: selectionFromUrl() };
 
   componentDidMount() {
-    window.addEventListener("hashchange", () => this.setState({ of: opened() }));
+    window.addEventListener("hashchange", () => this.setState({ selection: selectionFromUrl() }));
   }
 
-  open = (of) => {
-    location.hash = new URLSearchParams(of).toString();
+  open = (selection) => {
+    location.hash = new URLSearchParams(selection).toString();
   };
 
-  render({ live }, { of }) {
-    const isOpen = of.place || of.type;
+  render({ live }, { selection }) {
+    const isOpen = selection.place || selection.type;
     const others = live.members
       .filter((each) => each.state === "alive" && each.name !== live.name)
       .map((each) => each.name).sort(compareNames);
     return html`<section class="panel data" id="data">
-      <header><h2>Data</h2><${New} onNew=${this.open} /></header>
+      <header><h2>Data</h2><${NewName} onNew=${this.open} /></header>
       <div class="halves">
-        <${Names} of=${{}} version=${live.version} open=${of.place} onOpen=${this.open} />
+        <${Names} selection=${{}} version=${live.version} open=${selection.place} onOpen=${this.open} />
         ${isOpen
-          ? html`<${Value} key=${JSON.stringify(of)} of=${of} version=${live.version}
+          ? html`<${Value} key=${JSON.stringify(selection)} selection=${selection} version=${live.version}
               others=${others} onOpen=${this.open} />`
           : html`<${Empty} live=${live} />`}
       </div>

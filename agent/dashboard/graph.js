@@ -1,14 +1,14 @@
-// The members around this one: the nearer, the shorter the round trip. Red arrows are links on which
-// nothing arrives.
+// A radial graph with this member at the center. Distance shows the round-trip time on a
+// logarithmic scale, and red arrows mark links that deliver no datagrams.
 
-import { Shape, compareNames, html, milliseconds, moveFocus, tabStop } from "./page.js";
+import { Shape, compareNames, html, formatRtt, moveFocus, tabStop } from "./page.js";
 
-const SIZE = 200; // the radius of the outermost ring
-const INNER = 70; // that of the innermost
-const CROWD = 14; // members from which on their names follow the rays, to have room
-const NAMED = 60; // members from which on only those that need a look have their names
+const OUTER_RADIUS = 200;
+const INNER_RADIUS = 70;
+const CROWDED_THRESHOLD = 14; // With more members, labels are rotated along the rays to fit.
+const MAX_LABELS = 60; // With more members, only those that are not alive get a label.
 
-/** The rings: powers of ten of milliseconds that enclose all round trips. */
+/** Returns the exponents of the inner and outer ring: powers of ten, in ms, that enclose all RTTs. */
 function ringsFor(members) {
   const known = members.map((member) => member.rtt).filter((rtt) => rtt > 0);
   if (!known.length) return [0, 1];
@@ -18,105 +18,105 @@ function ringsFor(members) {
 }
 
 function radius(rtt, [low, high]) {
-  if (!(rtt > 0)) return SIZE;
-  return INNER + ((SIZE - INNER) * (Math.log10(rtt * 1000) - low)) / (high - low);
+  if (!(rtt > 0)) return OUTER_RADIUS;
+  return INNER_RADIUS + ((OUTER_RADIUS - INNER_RADIUS) * (Math.log10(rtt * 1000) - low)) / (high - low);
 }
 
-/** Where each member is drawn, by name. */
-function places(me, others, rings) {
-  const found = new Map([[me, { x: 0, y: 0, angle: 0 }]]);
+/** Returns the position of each member, keyed by name. */
+function layout(me, others, rings) {
+  const positions = new Map([[me, { x: 0, y: 0, angle: 0 }]]);
   others.forEach((member, index) => {
     const angle = (2 * Math.PI * (index + 0.5)) / others.length - Math.PI / 2;
-    const far = radius(member.rtt, rings);
-    found.set(member.name, { x: far * Math.cos(angle), y: far * Math.sin(angle), angle });
+    const distance = radius(member.rtt, rings);
+    positions.set(member.name, { x: distance * Math.cos(angle), y: distance * Math.sin(angle), angle });
   });
-  return found;
+  return positions;
 }
 
 function Arrow({ from, to, title }) {
   const [dx, dy] = [to.x - from.x, to.y - from.y];
-  const long = Math.hypot(dx, dy) || 1;
-  const [ux, uy] = [dx / long, dy / long];
-  const at = (along, aside) =>
-    `${(from.x + ux * along - uy * aside).toFixed(1)} ${(from.y + uy * along + ux * aside).toFixed(1)}`;
-  const bend = Math.min(26, long / 5);
-  return html`<path class="cut" marker-end="url(#head)" d="M${at(12, 3)}Q${at(long / 2, bend)} ${at(long - 13, 3)}">
+  const length = Math.hypot(dx, dy) || 1;
+  const [ux, uy] = [dx / length, dy / length];
+  const at = (along, across) =>
+    `${(from.x + ux * along - uy * across).toFixed(1)} ${(from.y + uy * along + ux * across).toFixed(1)}`;
+  const bend = Math.min(26, length / 5);
+  return html`<path class="cut" marker-end="url(#head)" d="M${at(12, 3)}Q${at(length / 2, bend)} ${at(length - 13, 3)}">
     <title>${title}</title>
   </path>`;
 }
 
-function Label({ member, place, crowded }) {
-  const left = Math.cos(place.angle) < -0.01;
-  const degrees = (place.angle * 180) / Math.PI + (left ? 180 : 0);
-  const turned = crowded ? `rotate(${degrees.toFixed(1)})` : undefined;
-  const upright = !crowded && Math.abs(Math.cos(place.angle)) < 0.3;
+function Label({ member, position, crowded }) {
+  const left = Math.cos(position.angle) < -0.01;
+  const degrees = (position.angle * 180) / Math.PI + (left ? 180 : 0);
+  const rotation = crowded ? `rotate(${degrees.toFixed(1)})` : undefined;
+  const upright = !crowded && Math.abs(Math.cos(position.angle)) < 0.3;
   const anchor = upright ? "middle" : left ? "end" : "start";
   const x = upright ? 0 : left ? -12 : 12;
-  const y = upright ? (Math.sin(place.angle) < 0 ? -32 : 26) : crowded ? 5 : 0;
+  const y = upright ? (Math.sin(position.angle) < 0 ? -32 : 26) : crowded ? 5 : 0;
   const name = member.name.length > 22 ? `${member.name.slice(0, 20)}…` : member.name;
-  return html`<text transform=${turned} text-anchor=${anchor} x=${x} y=${y}>
+  return html`<text transform=${rotation} text-anchor=${anchor} x=${x} y=${y}>
     <tspan class="name">${name}</tspan>
     ${crowded || member.rtt === null
       ? null
-      : html`<tspan class="soft" x=${x} dy="17">${milliseconds(member.rtt)}</tspan>`}
+      : html`<tspan class="soft" x=${x} dy="17">${formatRtt(member.rtt)}</tspan>`}
   </text>`;
 }
 
-/** `unreached` has what `/v1/reachability` calls so. */
+/** Draws the graph. `unreached` is the field of that name from `/v1/reachability`. */
 export function Graph({ me, members, unreached, onOpen }) {
   const own = members.find((member) => member.name === me);
   const others = members
     .filter((member) => member.name !== me && member.state !== "left")
     .sort((a, b) => compareNames(a.name, b.name));
   const rings = ringsFor(others);
-  const placed = places(me, others, rings);
-  const crowded = others.length > CROWD;
+  const positions = layout(me, others, rings);
+  const crowded = others.length > CROWDED_THRESHOLD;
   const steps = Array.from({ length: rings[1] - rings[0] + 1 }, (_, step) => rings[0] + step);
-  const cuts = unreached.filter((link) => placed.has(link.from) && placed.has(link.to));
+  const brokenLinks = unreached.filter((link) => positions.has(link.from) && positions.has(link.to));
   const longest = Math.max(0, ...others.map((member) => member.name.length));
-  const margin = 20 + 9 * Math.min(22, others.length > NAMED ? 0 : longest); // for the names
-  const aside = SIZE + (crowded ? margin : Math.max(80, margin));
-  const above = SIZE + (crowded ? margin : 28);
-  return html`<svg class="graph" viewBox="${-aside} ${-above} ${2 * aside} ${2 * above}" role="group" onKeyDown=${moveFocus}
-    aria-label="Round trips from ${me} to the other members">
+  const margin = 20 + 9 * Math.min(22, others.length > MAX_LABELS ? 0 : longest); // Space for the labels.
+  const halfWidth = OUTER_RADIUS + (crowded ? margin : Math.max(80, margin));
+  const halfHeight = OUTER_RADIUS + (crowded ? margin : 28);
+  return html`<svg class="graph" viewBox="${-aside} ${-above} ${2 * halfWidth} ${2 * halfHeight}" role="group" onKeyDown=${moveFocus}
+    aria-label="Round-trip times from ${me} to the other members">
     <defs>
       <marker id="head" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" markerHeight="7" orient="auto">
         <path d="M0 0 8 4 0 8z" />
       </marker>
     </defs>
     ${steps.map((power) => {
-      const far = radius(10 ** power / 1000, rings);
+      const distance = radius(10 ** power / 1000, rings);
       return html`<g class="ring" key=${power}>
-        <circle r=${far} /><text y=${-far - 3}>${milliseconds(10 ** power / 1000)}</text>
+        <circle r=${distance} /><text y=${-far - 3}>${formatRtt(10 ** power / 1000)}</text>
       </g>`;
     })}
     ${others.map((member) => {
-      const place = placed.get(member.name);
-      return html`<line class="link ${member.state}" key=${member.id} x2=${place.x} y2=${place.y} />`;
+      const position = positions.get(member.name);
+      return html`<line class="link ${member.state}" key=${member.id} x2=${position.x} y2=${position.y} />`;
     })}
-    ${cuts.map(({ from, to, others: reached }) => {
-      const title = `${from} does not reach ${to}${reached ? ", other members do" : ""}`;
-      return html`<${Arrow} key=${`${from} ${to}`} from=${placed.get(from)} to=${placed.get(to)} title=${title} />`;
+    ${brokenLinks.map(({ from, to, others: reached }) => {
+      const title = `${from} cannot reach ${to}${reached ? ", but other members can" : ""}`;
+      return html`<${Arrow} key=${`${from} ${to}`} from=${positions.get(from)} to=${positions.get(to)} title=${title} />`;
     })}
     ${[...(own ? [own] : []), ...others].map((member, index) => {
-      const place = placed.get(member.name);
-      const said = `${member.name}, ${member.state}${member.rtt === null ? "" : `, ${milliseconds(member.rtt)}`}`;
+      const position = positions.get(member.name);
+      const description = `${member.name}, ${member.state}${member.rtt === null ? "" : `, ${formatRtt(member.rtt)}`}`;
       return html`<g class="member ${member.state} ${member === own ? "me" : ""}" key=${member.id}
-        transform="translate(${place.x.toFixed(1)} ${place.y.toFixed(1)})"
-        tabindex=${tabStop(index)} role="button" data-row aria-label=${said}
+        transform="translate(${position.x.toFixed(1)} ${position.y.toFixed(1)})"
+        tabindex=${tabStop(index)} role="button" data-row aria-label=${description}
         onClick=${() => onOpen(member.name)}
         onKeyDown=${(event) => {
           if (event.key !== "Enter" && event.key !== " ") return;
           event.preventDefault();
           onOpen(member.name);
         }}>
-        <title>${said}</title>
+        <title>${description}</title>
         <circle class="around" r="11" />
-        <g class="sign ${member.state}"><${Shape} state=${member.state} /></g>
+        <g class="status ${member.state}"><${Shape} state=${member.state} /></g>
         ${member === own
           ? html`<text text-anchor="middle" y="30"><tspan class="name">${member.name}</tspan></text>`
-          : (others.length <= NAMED || member.state !== "alive") &&
-            html`<${Label} member=${member} place=${place} crowded=${crowded} />`}
+          : (others.length <= MAX_LABELS || member.state !== "alive") &&
+            html`<${Label} member=${member} position=${position} crowded=${crowded} />`}
       </g>`;
     })}
   </svg>`;

@@ -1,4 +1,4 @@
-// What comes before the page where the agent asks for tokens.
+// The login form, shown when the agent requires a token.
 
 import { logIn } from "./agent.js";
 import { Component, html } from "./page.js";
@@ -17,17 +17,17 @@ export class Login extends Component {
     }
   }
 
-  render({ why }, { problem }) {
+  render({ reason }, { problem }) {
     return html`<main class="login">
       <p class="brand"><img src="dashboard/icon.svg" alt="" width="28" height="28" /> coterie</p>
       <form onSubmit=${(event) => this.submit(event)}>
-        <label for="token">This agent asks for a token</label>
+        <label for="token">This agent requires a token</label>
         <div class="line">
           <input id="token" name="token" type="password" required autofocus autocomplete="current-password" />
-          <button>Open</button>
+          <button>Log in</button>
         </div>
-        <p class=${problem || why ? "problem" : "soft"} role="alert">${problem || why}</p>
-        <p class="soft">An operator makes one with <code>coterie token new</code>. This browser keeps it for 30 days, where no script can read it.</p>
+        <p class=${problem || reason ? "problem" : "soft"} role="alert">${problem || reason}</p>
+        <p class="soft">An operator can create a token with <code>coterie token new</code>. This browser stores it for 30 days in a cookie that scripts cannot read.</p>
       </form>
     </main>`;
   }

@@ -1,82 +1,82 @@
-// The members, as a graph or a table, and what is known of one.
+// The members panel (a graph or a table), the member details dialog, and the suspicions panel.
 
-import { ask, read } from "./agent.js";
+import { read, request } from "./agent.js";
 import { Graph } from "./graph.js";
-import { Component, Dialog, Sign, compareNames, count, duration, html, milliseconds, moveFocus, tabStop } from "./page.js";
+import { Component, Dialog, StatusIcon, compareNames, pluralize, formatDuration, html, formatRtt, moveFocus, tabStop } from "./page.js";
 
-const GRAPH_MOST = 60; // members that a graph shows well
-const ROWS_MOST = 500; // rows that a table has at once
-const STATES = ["failed", "suspect", "alive", "left"]; // what needs a look comes first
+const MAX_GRAPH_MEMBERS = 60; // Larger clusters default to the table.
+const MAX_TABLE_ROWS = 500;
+const STATE_ORDER = ["failed", "suspect", "alive", "left"]; // Most urgent first.
 
-const tagged = (member) => Object.entries(member.tags).map(([key, value]) => `${key}=${value}`);
+const formatTags = (member) => Object.entries(member.tags).map(([key, value]) => `${key}=${value}`);
 
-/** Whether a member has every word of a filter in its name, address, state or tags. */
+/** Returns whether each of `words` occurs in the member's name, address, state or tags. */
 function matches(member, words) {
-  const text = [member.name, member.address, member.state, ...tagged(member)].join(" ").toLowerCase();
+  const text = [member.name, member.address, member.state, ...formatTags(member)].join(" ").toLowerCase();
   return words.every((word) => text.includes(word));
 }
 
 function Table({ me, members, onOpen }) {
   const rows = [...members].sort(
-    (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state) || compareNames(a.name, b.name),
+    (a, b) => STATE_ORDER.indexOf(a.state) - STATE_ORDER.indexOf(b.state) || compareNames(a.name, b.name),
   );
-  const hidden = rows.length - ROWS_MOST;
+  const hidden = rows.length - MAX_TABLE_ROWS;
   return html`<div class="scroll" onKeyDown=${moveFocus}>
     <table>
-      <thead><tr><th>Name</th><th>State</th><th class="number">Round trip</th><th>Address</th><th>Tags</th></tr></thead>
+      <thead><tr><th>Name</th><th>State</th><th class="number">RTT</th><th>Address</th><th>Tags</th></tr></thead>
       <tbody>
-        ${rows.slice(0, ROWS_MOST).map(
+        ${rows.slice(0, MAX_TABLE_ROWS).map(
           (member, index) => html`<tr key=${member.id} class=${member.state}>
             <td><button class="link" data-row tabindex=${tabStop(index)} onClick=${() => onOpen(member.name)}>${member.name}</button></td>
-            <td><${Sign} state=${member.state} /> ${member.state}</td>
-            <td class="number">${member.name === me ? "this one" : milliseconds(member.rtt)}</td>
+            <td><${StatusIcon} state=${member.state} /> ${member.state}</td>
+            <td class="number">${member.name === me ? "this agent" : formatRtt(member.rtt)}</td>
             <td class="mono">${member.address}</td>
-            <td class="soft">${tagged(member).join(" ")}</td>
+            <td class="soft">${formatTags(member).join(" ")}</td>
           </tr>`,
         )}
       </tbody>
     </table>
-    ${hidden > 0 && html`<p class="soft">${count(hidden, "more member")}: use the filter.</p>`}
+    ${hidden > 0 && html`<p class="soft">${pluralize(hidden, "more member")} not shown. Use the filter.</p>`}
     ${!rows.length && html`<p class="soft">No member matches the filter.</p>`}
   </div>`;
 }
 
-/** What another agent needs to meet this one. */
-function Alone({ address }) {
+/** Shows the command that starts a second agent and joins it to this agent. */
+function JoinHint({ address }) {
   return html`<div class="hint">
-    <p>This agent is alone. Start another one, with the same secret if this one has any:</p>
+    <p>This agent is the only member. Start a second agent, using the same secret if there is one:</p>
     <pre>coterie agent --name b --bind 127.0.0.1:0 --http 127.0.0.1:0 --join ${address}</pre>
   </div>`;
 }
 
 export class Members extends Component {
-  state = { find: "", view: "" };
+  state = { filter: "", view: "" };
 
-  render({ live, unreached, onOpen }, { find, view }) {
+  render({ live, unreached, onOpen }, { filter, view }) {
     const { members, name: me } = live;
-    const words = find.toLowerCase().split(/\s+/).filter(Boolean);
-    const found = members.filter((member) => matches(member, words));
-    const shown = view || (members.length > GRAPH_MOST ? "table" : "graph");
+    const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
+    const matching = members.filter((member) => matches(member, words));
+    const shown = view || (members.length > MAX_GRAPH_MEMBERS ? "table" : "graph");
     const choice = (value) => html`<button aria-pressed=${shown === value}
       onClick=${() => this.setState({ view: value })}>${value === "graph" ? "Graph" : "Table"}</button>`;
     return html`<section class="panel members" id="members">
       <header>
         <h2>Members</h2>
         <input type="search" placeholder="name, state or tag" aria-label="Filter members"
-          value=${find} onInput=${(event) => this.setState({ find: event.target.value })} />
+          value=${filter} onInput=${(event) => this.setState({ filter: event.target.value })} />
         <div class="choice" role="group" aria-label="View">${choice("graph")}${choice("table")}</div>
       </header>
       ${shown === "graph"
-        ? html`<${Graph} me=${me} members=${found} unreached=${unreached} onOpen=${onOpen} />`
-        : html`<${Table} me=${me} members=${found} onOpen=${onOpen} />`}
-      ${members.length === 1 && html`<${Alone} address=${live.address} />`}
+        ? html`<${Graph} me=${me} members=${matching} unreached=${unreached} onOpen=${onOpen} />`
+        : html`<${Table} me=${me} members=${matching} onOpen=${onOpen} />`}
+      ${members.length === 1 && html`<${JoinHint} address=${live.address} />`}
     </section>`;
   }
 }
 
-/** One member: what it says of itself, and why it was suspected. */
+/** Shows a member's details and its suspicion history. */
 export class MemberDialog extends Component {
-  state = { cases: null, problem: "", sure: false };
+  state = { cases: null, problem: "", confirming: false };
 
   async componentDidMount() {
     try {
@@ -88,22 +88,22 @@ export class MemberDialog extends Component {
   }
 
   async forceLeave() {
-    if (!this.state.sure) return this.setState({ sure: true });
+    if (!this.state.confirming) return this.setState({ confirming: true });
     const { member, onClose } = this.props;
     try {
-      await ask("POST", `v1/members/${encodeURIComponent(member.name)}/force-leave`);
+      await request("POST", `v1/members/${encodeURIComponent(member.name)}/force-leave`);
       onClose();
     } catch (problem) {
       this.setState({ problem: problem.message });
     }
   }
 
-  render({ member, onClose }, { cases, problem, sure }) {
-    const gone = member.state === "suspect" || member.state === "failed";
+  render({ member, onClose }, { cases, problem, confirming }) {
+    const canForceLeave = member.state === "suspect" || member.state === "failed";
     const facts = [
-      ["state", html`<${Sign} state=${member.state} /> ${member.state}`],
+      ["state", html`<${StatusIcon} state=${member.state} /> ${member.state}`],
       ["address", member.address],
-      ["round trip", milliseconds(member.rtt) || "not measured"],
+      ["round-trip time", formatRtt(member.rtt) || "not measured"],
       ["id", member.id],
       ["incarnation", member.incarnation],
       ...Object.entries(member.tags).map(([key, value]) => [`tag ${key}`, value]),
@@ -111,39 +111,39 @@ export class MemberDialog extends Component {
     return html`<${Dialog} title=${member.name} onClose=${onClose}>
       <dl>${facts.map(([term, fact]) => html`<dt key=${term}>${term}</dt><dd>${fact}</dd>`)}</dl>
       <h3>Suspicions</h3>
-      ${cases?.length === 0 && html`<p class="soft">None that this agent remembers.</p>`}
+      ${cases?.length === 0 && html`<p class="soft">No suspicions recorded.</p>`}
       <ul class="plain">${cases?.map((each) => html`<li>${each.words}</li>`)}</ul>
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
-      ${gone && html`<footer>
+      ${canForceLeave && html`<footer>
         <button class="danger" onClick=${() => this.forceLeave()}
-          onBlur=${() => this.setState({ sure: false })}>
-          ${sure ? `Yes, ${member.name} will not return` : "Count as left"}
+          onBlur=${() => this.setState({ confirming: false })}>
+          ${confirming ? `Yes, ${member.name} will not return` : "Force leave"}
         </button>
-        <span class="soft">The others do not wait for it any more.</span>
+        <span class="soft">The cluster will stop waiting for this member.</span>
       </footer>`}
     <//>`;
   }
 }
 
-/** How long ago something was: the page asks again every few seconds. */
-const since = (seconds) => (seconds < 10 ? "just now" : `${duration(seconds)} ago`);
+/** Formats an age. Small values are not shown exactly, because the page polls every few seconds. */
+const formatAge = (seconds) => (seconds < 10 ? "just now" : `${formatDuration(seconds)} ago`);
 
-/** Who accused whom. */
+/** Lists recent suspicions with their accusers and outcomes. */
 export function Suspicions({ cases, onOpen }) {
-  const ends = { open: "suspect", failed: "failed", left: "left" };
+  const outcomeIcons = { open: "suspect", failed: "failed", left: "left" };
   return html`<section class="panel suspicions">
     <header><h2>Suspicions</h2></header>
-    ${!cases.length && html`<p class="soft">No member was suspected of having failed.</p>`}
+    ${!cases.length && html`<p class="soft">No member has been suspected.</p>`}
     <ul class="rows scroll" onKeyDown=${moveFocus}>
       ${cases.map((each, index) => {
-        const end = each.outcome === "open" ? "still suspected" : each.outcome;
-        const took = each.ended_ago === null ? "" : ` within ${duration(each.began_ago - each.ended_ago)}`;
-        const by = each.accusers.map((accuser) => accuser.name).join(", ");
+        const outcome = each.outcome === "open" ? "still suspected" : each.outcome;
+        const took = each.ended_ago === null ? "" : ` within ${formatDuration(each.began_ago - each.ended_ago)}`;
+        const accusers = each.accusers.map((accuser) => accuser.name).join(", ");
         return html`<li title=${each.words}>
-          <${Sign} state=${ends[each.outcome] ?? "alive"} />
+          <${StatusIcon} state=${outcomeIcons[each.outcome] ?? "alive"} />
           <span><button class="link" data-row tabindex=${tabStop(index)} onClick=${() => onOpen(each.name)}>${each.name}</button>
-            <span class="soft"> accused by </span>${by}<span class="soft">: ${end}${took}</span></span>
-          <time>${since(each.began_ago)}</time>
+            <span class="soft"> accused by </span>${accusers}<span class="soft">: ${outcome}${took}</span></span>
+          <time>${formatAge(each.began_ago)}</time>
         </li>`;
       })}
     </ul>

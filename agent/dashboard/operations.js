@@ -1,22 +1,23 @@
-// What can be done with a value of each type.
+// An editor for each CRDT type.
 
 import { read } from "./agent.js";
 import { Component, Label, html } from "./page.js";
 import { Values } from "./values.js";
 
-/** What was typed, as JSON. Text needs no quotes, unless it looks like JSON. */
+/** Converts user input to JSON. A string needs no quotes unless it starts like JSON. */
 function asJson(text) {
   try {
     JSON.parse(text);
-    return text; // and not parsed: numbers may be larger than a browser can hold
+    // Return the original text, because parsing would round large integers.
+    return text;
   } catch (error) {
-    if (/^\s*["[{]/.test(text)) throw new Error(`This begins like JSON and is none: ${error.message}`);
+    if (/^\s*["[{]/.test(text)) throw new Error(`Invalid JSON: ${error.message}`);
     return JSON.stringify(text);
   }
 }
 
-/** A form for a change. `onSend` gets its fields by name, and whether it went well. */
-class Change extends Component {
+/** A form that submits a write. `onSend` receives the fields and returns whether it succeeded. */
+class EditForm extends Component {
   state = { problem: "" };
 
   async submit(event) {
@@ -26,7 +27,7 @@ class Change extends Component {
     try {
       const done = await this.props.onSend(fields, event.submitter?.value);
       this.setState({ problem: "" });
-      if (done && !this.props.keep) {
+      if (done && !this.props.keepInput) {
         form.reset();
         form.querySelector("input, textarea").focus();
       }
@@ -43,23 +44,23 @@ class Change extends Component {
   }
 }
 
-/** The value of a register, or of an entry. */
-const Json = (props) => html`<textarea name="value" rows="1" required spellcheck=${false}
+/** The input for the value of a register or a map entry. */
+const JsonInput = (props) => html`<textarea name="value" rows="1" required spellcheck=${false}
   placeholder="text or JSON" aria-label="Value" ...${props} />`;
 
-const COUNTERS = { counter: "v1/counters", gcounter: "v1/gcounters", bounded: "v1/bounded" };
+const COUNTER_ROUTES = { counter: "v1/counters", gcounter: "v1/gcounters", bounded: "v1/bounded" };
 
-/** The request for a change of a value: what happens, and the JSON that goes with it. */
-function request({ path, type }, what, json) {
+/** Returns the arguments of `send` that apply `operation`, with the operand `json`, to a value. */
+function buildRequest({ path, type }, operation, json) {
   const [{ key: name }, ...inner] = path;
   if (inner.length) {
     const keys = JSON.stringify(inner.map((step) => step.key));
-    const content = what === "add" || what === "remove" ? `[${json}]` : json;
-    return ["POST", "v1/ormaps", { name }, `{"path": ${keys}, "${what}": ${content}}`];
+    const content = operation === "add" || operation === "remove" ? `[${json}]` : json;
+    return ["POST", "v1/ormaps", { name }, `{"path": ${keys}, "${operation}": ${content}}`];
   }
-  switch (what) {
+  switch (operation) {
     case "increment":
-      return ["POST", COUNTERS[type], { name }, `{"increment": ${json}}`];
+      return ["POST", COUNTER_ROUTES[type], { name }, `{"increment": ${json}}`];
     case "reset":
       return ["POST", "v1/counters/reset", { name }];
     case "add":
@@ -67,26 +68,26 @@ function request({ path, type }, what, json) {
     case "remove":
       return ["DELETE", "v1/sets", { name, element: JSON.parse(json) }];
     default:
-      return ["PUT", `v1/${what}s`, { name }, json];
+      return ["PUT", `v1/${operation}s`, { name }, json];
   }
 }
 
 const Amount = () => html`<input name="amount" required inputmode="numeric" pattern="[0-9]+"
-  defaultValue="1" size="8" aria-label="Amount" title="a whole number" />`;
+  defaultValue="1" size="8" aria-label="Amount" title="an integer" />`;
 
 function Counter({ page, name, change, send, others }) {
   const transfer = ({ amount, to }) =>
     send("POST", "v1/bounded/transfer", { name }, `{"amount": ${BigInt(amount)}, "to": ${JSON.stringify(to)}}`);
   return html`<output class="large">${page.text}</output>
-    <${Change} keep onSend=${(fields, sign) => change("increment", `${sign}${BigInt(fields.amount)}`)}>
+    <${EditForm} keepInput onSend=${(fields, sign) => change("increment", `${sign}${BigInt(fields.amount)}`)}>
       <${Amount} />
       <button value="">Add</button>
       ${page.type !== "gcounter" && html`<button value="-">Subtract</button>`}
       ${page.type === "counter" && html`<button type="button" onClick=${() => change("reset", "true")}>Reset</button>`}
     <//>
     ${page.type === "bounded" && html`
-      <p class="soft">This member may take ${page.rights} of it without asking.${others.length > 0 && " It can pass that on:"}</p>
-      ${others.length > 0 && html`<${Change} keep onSend=${transfer}>
+      <p class="soft">This member holds the rights to subtract ${page.rights}.${others.length > 0 && " Transfer rights to another member:"}</p>
+      ${others.length > 0 && html`<${EditForm} keepInput onSend=${transfer}>
         <${Amount} />
         <select name="to" aria-label="To">${others.map((name) => html`<option>${name}</option>`)}</select>
         <button>Transfer</button>
@@ -106,24 +107,24 @@ function Register({ page, change }) {
     field.focus();
   };
   return html`<pre class="text">${page.text}</pre>
-    <${Change} onSend=${({ value }) => change("register", asJson(value))}>
-      <${Json} /><button>Set</button>
+    <${EditForm} onSend=${({ value }) => change("register", asJson(value))}>
+      <${JsonInput} /><button>Set</button>
       ${!page.cut_from && html`<button type="button" class="quiet" onClick=${edit}>Edit</button>`}
     <//>`;
 }
 
-function Several({ page, change }) {
-  const several = page.rows.length > 1;
-  return html`${several && html`<p>These values were set at the same time. Keep one, or set another:</p>`}
-    <ul class="rows several">
+function MvRegister({ page, change }) {
+  const hasConflict = page.rows.length > 1;
+  return html`${hasConflict && html`<p>These values were written concurrently. Keep one, or set a new value:</p>`}
+    <ul class="rows">
       ${page.rows.map((row) => html`<li key=${row.text}><pre class="text">${row.text}</pre>
-        ${several && !row.cut_from && html`<button onClick=${() => change("mvregister", row.text)}>Keep</button>`}</li>`)}
+        ${hasConflict && !row.cut_from && html`<button onClick=${() => change("mvregister", row.text)}>Keep</button>`}</li>`)}
     </ul>
-    <${Change} onSend=${({ value }) => change("mvregister", asJson(value))}><${Json} /><button>Set</button><//>`;
+    <${EditForm} onSend=${({ value }) => change("mvregister", asJson(value))}><${JsonInput} /><button>Set</button><//>`;
 }
 
-function Elements({ page, change, filter }) {
-  return html`<${Change} onSend=${({ element }) => change("add", JSON.stringify(element))}>
+function SetEditor({ page, change, filter }) {
+  return html`<${EditForm} onSend=${({ element }) => change("add", JSON.stringify(element))}>
       <input name="element" required placeholder="element" aria-label="Element" /><button>Add</button>
     <//>
     ${filter()}
@@ -136,28 +137,28 @@ function Elements({ page, change, filter }) {
     </ul>`;
 }
 
-const INNER = ["counter", "set", "register", "flag", "mvregister", "ormap"];
+const NESTED_TYPES = ["counter", "set", "register", "flag", "mvregister", "ormap"];
 
-/** A map of values, which each have their own type and operations. */
-function Inner({ page, filter, onOpen }) {
+/** The editor for an `ormap`, whose values are nested CRDTs with their own editors. */
+function OrMapEditor({ page, filter, onOpen }) {
   const { place } = page.path.at(-1);
-  return html`<${Change} onSend=${({ name, type }) => onOpen({ place, name, type })}>
+  return html`<${EditForm} onSend=${({ name, type }) => onOpen({ place, name, type })}>
       <input name="name" placeholder="new key" aria-label="New key" />
-      <select name="type" aria-label="Type">${INNER.map((type) => html`<option>${type}</option>`)}</select>
+      <select name="type" aria-label="Type">${NESTED_TYPES.map((type) => html`<option>${type}</option>`)}</select>
       <button>Open</button>
     <//>
     ${filter()}
     <${Values} rows=${page.rows} onOpen=${onOpen} />`;
 }
 
-/** An entry of a map, which can be opened to be read as a whole and changed. */
+/** A map entry, which can be expanded to view and edit its full value. */
 class Entry extends Component {
-  state = { whole: null, problem: "" };
+  state = { expanded: null, problem: "" };
 
   async open() {
     const { row, place } = this.props;
     try {
-      this.setState({ whole: await read("v1/dashboard/text", { place, start: row.start }), problem: "" });
+      this.setState({ expanded: await read("v1/dashboard/text", { place, start: row.start }), problem: "" });
     } catch (problem) {
       this.setState({ problem: problem.message });
     }
@@ -166,23 +167,23 @@ class Entry extends Component {
   async put({ value }) {
     const { row, name, send } = this.props;
     const done = await send("PUT", "v1/maps", { name, key: row.key }, asJson(value));
-    if (done) this.setState({ whole: null });
+    if (done) this.setState({ expanded: null });
     return done;
   }
 
-  render({ row, name, send }, { whole, problem }) {
-    const cut = whole?.cut_from;
-    const close = () => this.setState({ whole: null });
+  render({ row, name, send }, { expanded, problem }) {
+    const fullLength = expanded?.cut_from;
+    const close = () => this.setState({ expanded: null });
     return html`<li class="entry">
       <bdi class="key"><${Label} text=${row.key} /></bdi>
-      ${whole
-        ? html`<${Change} keep onSend=${(fields) => this.put(fields)}>
-            <${Json} rows=${Math.min(12, 1 + whole.text.length / 60)} defaultValue=${whole.text} readonly=${cut || !row.is_text} />
-            ${cut ? html`<span class="soft">The beginning of ${cut.toLocaleString("en")} characters</span>`
+      ${expanded
+        ? html`<${EditForm} keepInput onSend=${(fields) => this.put(fields)}>
+            <${JsonInput} rows=${Math.min(12, 1 + expanded.text.length / 60)} defaultValue=${expanded.text} readonly=${fullLength || !row.is_text} />
+            ${fullLength ? html`<span class="soft">Truncated from ${fullLength.toLocaleString("en")} characters</span>`
               : row.is_text && html`<button>Put</button>`}
             <button type="button" class="quiet" onClick=${close}>Close</button>
           <//>`
-        : html`<button class="text value" title="Read and change" onClick=${() => this.open()}>
+        : html`<button class="text value" title="View and edit" onClick=${() => this.open()}>
             ${row.text}${row.cut_from && "…"}</button>
           ${row.is_text && html`<button class="quiet" aria-label="Delete ${row.key}"
             onClick=${() => send("DELETE", "v1/maps", { name, key: row.key })}>Delete</button>`}`}
@@ -191,10 +192,10 @@ class Entry extends Component {
   }
 }
 
-function Entries({ page, name, send, filter }) {
+function MapEditor({ page, name, send, filter }) {
   const { place } = page.path.at(-1);
-  return html`<${Change} onSend=${({ key, value }) => send("PUT", "v1/maps", { name, key }, asJson(value))}>
-      <input name="key" placeholder="key" aria-label="Key" /><${Json} /><button>Put</button>
+  return html`<${EditForm} onSend=${({ key, value }) => send("PUT", "v1/maps", { name, key }, asJson(value))}>
+      <input name="key" placeholder="key" aria-label="Key" /><${JsonInput} /><button>Put</button>
     <//>
     ${filter()}
     <ul class="rows scroll">
@@ -202,14 +203,14 @@ function Entries({ page, name, send, filter }) {
     </ul>`;
 }
 
-const BY_TYPE = {
+const EDITORS = {
   counter: Counter, gcounter: Counter, bounded: Counter, flag: Flag, register: Register,
-  mvregister: Several, set: Elements, map: Entries, ormap: Inner,
+  mvregister: MvRegister, set: SetEditor, map: MapEditor, ormap: OrMapEditor,
 };
 
-/** The value on a page, with its operations. `send` carries out a request. */
+/** Renders the editor for the value in `page`. `send` performs a write request. */
 export function Operations(props) {
   const { page, send } = props;
-  const change = (what, json) => send(...request(page, what, json));
-  return html`<${BY_TYPE[page.type]} ...${props} name=${page.path[0].key} change=${change} />`;
+  const change = (operation, json) => send(...buildRequest(page, operation, json));
+  return html`<${EDITORS[page.type]} ...${props} name=${page.path[0].key} change=${change} />`;
 }

@@ -1,42 +1,41 @@
-// What all parts of the page use: markup, and texts for people.
+// Shared components, formatting functions and keyboard navigation.
 
 import { Component, createRef, h, render } from "./vendor/preact.mjs";
 import htm from "./vendor/htm.mjs";
 
 export { Component, createRef, render };
 
-/** Markup in a template. Whatever is put into it stays text. */
+/** The template tag for markup. Interpolated strings are never parsed as HTML. */
 export const html = htm.bind(h);
 
 const byName = new Intl.Collator("en", { numeric: true });
 
-/** The order of names that people expect: web-2 before web-10. */
+/** Compares names in natural order, so that web-2 sorts before web-10. */
 export const compareNames = (a, b) => byName.compare(a, b) || (a < b ? -1 : 1);
 
-/** A number with its noun: 1 member, 2,000 members. */
-export const count = (n, one, more = `${one}s`) => `${n.toLocaleString("en")} ${n === 1 ? one : more}`;
+/** Formats a count with its noun: "1 member", "2,000 members". */
+export const pluralize = (n, singular, plural = `${singular}s`) => `${n.toLocaleString("en")} ${n === 1 ? singular : plural}`;
 
-/** So many members, as the beginning of a sentence about all. */
-export const all = (n, noun) => `${n === 2 ? "Both" : `All ${n.toLocaleString("en")}`} ${noun}s`;
+/** Formats the start of a sentence: "Both members", "All 3 members". */
+export const allOf = (n, noun) => `${n === 2 ? "Both" : `All ${n.toLocaleString("en")}`} ${noun}s`;
 
-/** Names as in a sentence, the first few of them. */
-export function listed(names, most = 3) {
-  const shown = names.length > most + 1 ? names.slice(0, most) : names;
+/** Joins names for use in a sentence, and abbreviates a long list: "a, b, c and 5 others". */
+export function formatList(names, limit = 3) {
+  const shown = names.length > limit + 1 ? names.slice(0, limit) : names;
   const rest = names.length - shown.length;
   const last = rest ? `${rest.toLocaleString("en")} others` : shown.at(-1);
-  const before = rest ? shown : shown.slice(0, -1);
-  return before.length ? `${before.join(", ")} and ${last}` : last;
+  const leading = rest ? shown : shown.slice(0, -1);
+  return leading.length ? `${leading.join(", ")} and ${last}` : last;
 }
 
-/** A round trip, given in seconds. */
-export function milliseconds(seconds) {
+/** Formats a round-trip time in milliseconds. */
+export function formatRtt(seconds) {
   if (seconds === null) return "";
   const ms = seconds * 1000;
   return `${ms < 10 ? Number(ms.toPrecision(2)) : Math.round(ms).toLocaleString("en")} ms`;
 }
 
-/** A length of time, given in seconds. */
-export function duration(seconds) {
+export function formatDuration(seconds) {
   if (seconds < 1) return `${Math.round(seconds * 1000)} ms`;
   if (seconds < 10) return `${seconds.toFixed(1)} s`;
   if (seconds < 120) return `${Math.round(seconds)} s`;
@@ -45,66 +44,65 @@ export function duration(seconds) {
   return `${Math.round(seconds / 86400)} days`;
 }
 
-/** A size, given in bytes. */
-export function size(bytes) {
+export function formatBytes(bytes) {
   const units = ["B", "KiB", "MiB", "GiB"];
   let unit = 0;
   while (bytes >= 1024 && unit < 3) [bytes, unit] = [bytes / 1024, unit + 1];
   return `${bytes < 10 && unit ? bytes.toFixed(1) : Math.round(bytes)} ${units[unit]}`;
 }
 
-/** The sign of a member's state: also its shape differs, not only its colour. */
-export function Sign({ state }) {
-  return html`<svg class="sign ${state}" viewBox="-8 -8 16 16" aria-hidden="true">
+/** The icon for a member's state. States differ in shape, so they do not depend on color alone. */
+export function StatusIcon({ state }) {
+  return html`<svg class="status ${state}" viewBox="-8 -8 16 16" aria-hidden="true">
     <${Shape} state=${state} />
   </svg>`;
 }
 
-/** The same within a drawing, around its origin. */
+/** The shape of a status icon, centered on the origin, for use inside another SVG. */
 export function Shape({ state }) {
   if (state === "suspect") return html`<path d="M0-7 7 6H-7z" />`;
   if (state === "failed") return html`<path d="M-5.5-5.5 5.5 5.5M5.5-5.5-5.5 5.5" />`;
   return html`<circle r=${state === "left" ? 5 : 6} />`;
 }
 
-const UNSEEN = /([\p{Cc}\p{Zl}\p{Zp}\u00a0\u00ad\u061c\u200b\u200e\u200f\u202a-\u202e\u2060-\u206f\ufeff]|^ +| +$| {2,})/u;
+const INVISIBLE = /([\p{Cc}\p{Zl}\p{Zp}\u00a0\u00ad\u061c\u200b\u200e\u200f\u202a-\u202e\u2060-\u206f\ufeff]|^ +| +$| {2,})/u;
 
-/** What stands for characters that cannot be seen. */
-function signOf(unseen) {
-  if (unseen[0] === " ") return "␣".repeat(unseen.length);
-  return { "\n": "↵", "\t": "⇥" }[unseen] ?? `U+${unseen.charCodeAt(0).toString(16).toUpperCase().padStart(4, "0")}`;
+/** Returns a visible symbol for invisible characters. */
+function symbolFor(invisible) {
+  if (invisible[0] === " ") return "␣".repeat(invisible.length);
+  return { "\n": "↵", "\t": "⇥" }[invisible] ?? `U+${invisible.charCodeAt(0).toString(16).toUpperCase().padStart(4, "0")}`;
 }
 
-/** A name, a key or an element. Two of them may differ in nothing that can be seen. */
+/** Renders a name, key or element with its invisible characters marked, so look-alikes differ. */
 export const Label = ({ text }) =>
   text === ""
-    ? html`<span class="unseen" data-sign="empty" />`
-    : text.split(UNSEEN).map((part, index) =>
-        index % 2 ? html`<bdi class="unseen" data-sign=${signOf(part)}>${part}</bdi>` : part);
+    ? html`<span class="invisible" data-symbol="empty" />`
+    : text.split(INVISIBLE).map((part, index) =>
+        index % 2 ? html`<bdi class="invisible" data-symbol=${symbolFor(part)}>${part}</bdi>` : part);
 
-/** Whether the Tab key stops at a row: at the first one, from where the arrow keys go on. */
+/** Returns a row's `tabindex`. Tab stops only at the first row, and the arrow keys reach the rest. */
 export const tabStop = (index) => (index ? -1 : 0);
 
-/** Go on from a filter to the first row of what it filters. */
-export function leaveFilter(field) {
+/** Moves the focus from a filter field to the first row of its list. Returns whether there is one. */
+export function focusFirstRow(field) {
   const row = field.closest(".names, .value-pane, .panel")?.querySelector("[data-row]");
   row?.focus();
   return Boolean(row);
 }
 
-/** Let the arrow keys go through the rows of a list. */
+/** Moves the focus between the rows of a list when an arrow key is pressed. */
 export function moveFocus(event) {
   const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
   if (!step || event.target.matches("input, textarea, select")) return;
-  const all = [...event.currentTarget.querySelectorAll("[data-row]")];
-  const next = all[all.indexOf(event.target.closest("[data-row]")) + step];
+  const rows = [...event.currentTarget.querySelectorAll("[data-row]")];
+  const next = rows[rows.indexOf(event.target.closest("[data-row]")) + step];
   if (next) {
     event.preventDefault();
     next.focus();
   }
 }
 
-/** A dialog that is open as long as it is there. */
+/** A modal dialog that is open for as long as it is mounted. */
 export class Dialog extends Component {
   box = createRef();
 
@@ -113,7 +111,8 @@ export class Dialog extends Component {
   }
 
   render({ title, onClose, children }) {
-    const close = () => this.box.current.close(); // which gives the focus back
+    // Closing the element, instead of just unmounting it, restores the previous focus.
+    const close = () => this.box.current.close();
     return html`<dialog ref=${this.box} aria-label=${title} onClose=${onClose}
       onClick=${(event) => event.target === this.box.current && close()}>
       <div class="dialog">

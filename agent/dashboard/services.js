@@ -1,21 +1,21 @@
-// Services and their instances. The panel is there when a service is.
+// The services panel, which is hidden if there are no services, and the service details dialog.
 
 import { read } from "./agent.js";
-import { Component, Dialog, Sign, html, moveFocus, tabStop } from "./page.js";
+import { Component, Dialog, StatusIcon, html, moveFocus, tabStop } from "./page.js";
 
-const SIGNS = { passing: "alive", warning: "suspect", critical: "failed" };
+const STATUS_ICONS = { passing: "alive", warning: "suspect", critical: "failed" };
 
-/** The state of a service: what needs a look comes first. */
+/** Returns a service's overall status, based on how many of its instances are healthy. */
 const stateOf = ({ healthy, instances }) => (!healthy ? "critical" : healthy < instances ? "warning" : "passing");
 
-/** The results of the checks. When a member has failed, nobody runs them: that one is the first then,
- * and the others have no colour. */
-function results({ checks, machine_checks: ofMachine }) {
-  const failure = ofMachine.find((check) => check.kind === "member");
-  const others = [...checks, ...ofMachine].filter((check) => check !== failure);
-  if (!failure) return others.map(({ id, status, output }) => ({ id, sign: SIGNS[status], output }));
-  const old = others.map(({ id, status, output }) => ({ id, sign: "left", output: `was ${status} before${output && `: ${output}`}` }));
-  return [{ id: "member", sign: "failed", output: failure.output }, ...old];
+/** Returns an instance's check results. A failed member runs no checks, so in that case the failure
+ * comes first and the stale results are grayed out. */
+function results({ checks, machine_checks: hostChecks }) {
+  const failure = hostChecks.find((check) => check.kind === "member");
+  const others = [...checks, ...hostChecks].filter((check) => check !== failure);
+  if (!failure) return others.map(({ id, status, output }) => ({ id, icon: STATUS_ICONS[status], output }));
+  const stale = others.map(({ id, status, output }) => ({ id, icon: "left", output: `was last ${status}${output && `: ${output}`}` }));
+  return [{ id: "member", icon: "failed", output: failure.output }, ...stale];
 }
 
 export function Services({ services, onOpen }) {
@@ -26,7 +26,7 @@ export function Services({ services, onOpen }) {
       ${services.map(
         (service, index) => html`<li key=${service.name}>
           <button data-row tabindex=${tabStop(index)} onClick=${() => onOpen(service.name)}>
-            <${Sign} state=${SIGNS[stateOf(service)]} /> <b>${service.name}</b>
+            <${StatusIcon} state=${STATUS_ICONS[stateOf(service)]} /> <b>${service.name}</b>
             <span class="soft"> ${service.healthy} of ${service.instances} healthy</span>
           </button>
         </li>`,
@@ -52,12 +52,12 @@ export class ServiceDialog extends Component {
       <ul class="plain">
         ${instances?.map(
           (each) => html`<li key=${each.member + each.id}>
-            <p><${Sign} state=${SIGNS[each.status]} /> <b>${each.id}</b>
-              <span class="soft"> at ${each.member}, </span>
+            <p><${StatusIcon} state=${STATUS_ICONS[each.status]} /> <b>${each.id}</b>
+              <span class="soft"> on ${each.member}, </span>
               <span class="mono">${each.address}${each.port ? `:${each.port}` : ""}</span></p>
             ${each.maintenance !== null && html`<p>In maintenance: ${each.maintenance || "no reason given"}</p>`}
             ${results(each).map(
-              ({ id, sign, output }) => html`<p key=${id}><${Sign} state=${sign} /> ${id}
+              ({ id, icon, output }) => html`<p key=${id}><${StatusIcon} state=${icon} /> ${id}
                 <span class="soft"> ${output}</span></p>`,
             )}
           </li>`,

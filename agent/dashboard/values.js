@@ -1,8 +1,8 @@
-// A list of values: each with its name, its type, and what it has.
+// A list of values that shows the name, type and a preview of each.
 
-import { Label, count, html, moveFocus, tabStop } from "./page.js";
+import { Label, pluralize, html, moveFocus, tabStop } from "./page.js";
 
-const preview = (row) => (row.text === undefined ? count(row.entries, "entry", "entries") : row.text);
+const preview = (row) => (row.text === undefined ? pluralize(row.entries, "entry", "entries") : row.text);
 
 export function Values({ rows, open, onOpen }) {
   return html`<ul class="rows scroll values" onKeyDown=${moveFocus}>

@@ -1,1 +1,1 @@
-"""What an agent finds out about itself, for `coterie doctor`, `top` and `debug`."""
+"""The agent's self-diagnostics, which back `coterie doctor`, `coterie top` and `coterie debug`."""

@@ -1,5 +1,6 @@
-"""Records spans for the requests and commands of an agent, and sends all of its spans by OTLP over
-HTTP, with the packages of the extra `otel`.
+"""OpenTelemetry spans for the agent's requests and commands, exported with OTLP over HTTP.
+
+This module requires the `otel` extra.
 """
 
 from __future__ import annotations
@@ -17,29 +18,31 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import SpanKind, StatusCode
 
-from coterie.agent.command_handlers import Handlers
+from coterie.agent.command_handlers import CommandHandlers
 from coterie.node.commands.command_runs import Run
 from coterie.node.diagnosis.tracing import tracer
 
-END_SECONDS = 1.5
-"""Seconds that an agent which ends waits for its last spans to be sent."""
+FLUSH_TIMEOUT_SECONDS = 1.5
+"""Maximum time that an exiting agent waits for its remaining spans to be exported."""
 
-PROBES = ("/healthz", "/readyz", "/metrics", "/grpc.health.v1.Health/Check")
-"""Paths that are asked all the time and without a user."""
+PROBE_PATHS = ("/healthz", "/readyz", "/metrics", "/grpc.health.v1.Health/Check")
+"""Paths that monitoring systems poll constantly. Requests to them are not traced."""
 
-METHODS = "CONNECT DELETE GET HEAD OPTIONS PATCH POST PUT TRACE".split()
-"""The methods that spans are called by. Strangers could make any number of others."""
+KNOWN_METHODS = "CONNECT DELETE GET HEAD OPTIONS PATCH POST PUT TRACE".split()
+"""HTTP methods that may appear in span names. Allowing arbitrary methods would let an untrusted
+client create an unlimited number of names.
+"""
 
 OTHER = "_OTHER"
-"""What stands for all others, and for errors without a type."""
+"""OpenTelemetry's placeholder for an unknown method or an error without a type."""
 
-METHOD_MAX = 20
-"""The most characters of such a method that are told."""
+MAX_METHOD_LENGTH = 20
+"""Maximum number of characters that are recorded for an unknown method."""
 
-ANY_PATH = "/{path}"
-"""The template of a path that no route has, or whose request was refused before."""
+UNMATCHED_ROUTE = "/{path}"
+"""The path template for a request that matches no route or is rejected before routing."""
 
-GRPC_ERRORS = {
+GRPC_SERVER_ERRORS = {
     2: "UNKNOWN",
     4: "DEADLINE_EXCEEDED",
     12: "UNIMPLEMENTED",
@@ -47,92 +50,101 @@ GRPC_ERRORS = {
     14: "UNAVAILABLE",
     15: "DATA_LOSS",
 }
-"""The statuses that are errors of a server, by the conventions for gRPC."""
+"""The gRPC status codes that the semantic conventions classify as server errors."""
 
 App = Callable[..., Any]
 """An ASGI application."""
 
 
 @contextmanager
-def exporting(name: str) -> Iterator[None]:
-    """Send the spans of this process to where the variables `OTEL_*` say, as those of the service
-    `coterie` with this name for its instance, unless they say otherwise.
+def export_spans(name: str) -> Iterator[None]:
+    """Export this process's spans as configured by the `OTEL_*` environment variables.
+
+    By default, the service name is `coterie` and the instance ID is `name`.
     """
-    known = Resource.create({"service.name": "coterie", "service.instance.id": name})
-    resource = known.merge(OTELResourceDetector().detect())
+    defaults = Resource.create({"service.name": "coterie", "service.instance.id": name})
+    resource = defaults.merge(OTELResourceDetector().detect())
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     trace.set_tracer_provider(provider)
     try:
         yield
-    finally:  # in a thread, for a receiver that does not answer would hold up the end
-        last = Thread(target=provider.shutdown, name="last spans", daemon=True)
-        last.start()
-        last.join(END_SECONDS)
+    finally:
+        # Flush in a thread, so that an unresponsive collector cannot delay the exit.
+        flusher = Thread(target=provider.shutdown, name="last spans", daemon=True)
+        flusher.start()
+        flusher.join(FLUSH_TIMEOUT_SECONDS)
 
 
-class TracedHandlers(Handlers):
-    """Records a span for each command that an agent runs."""
+class TracedCommandHandlers(CommandHandlers):
+    """Command handlers that record a span for each command."""
 
-    async def _carry_out(self, run: Run, origin: str, topic: str, payload: Any) -> None:
+    async def _run_command(self, run: Run, origin: str, topic: str, payload: Any) -> None:
         kind = "query" if run.answers else "event"
         attributes = {"coterie.topic": topic, "coterie.member": origin}
         with tracer.start_as_current_span(f"command for {kind}", attributes=attributes) as span:
-            await super()._carry_out(run, origin, topic, payload)
+            await super()._run_command(run, origin, topic, payload)
             if run.fault:
                 span.set_attribute("error.type", OTHER)
                 span.set_status(StatusCode.ERROR, run.fault)
 
 
 def traced(app: App) -> App:
-    """An ASGI application that records a span for each request, within the trace that its header
-    `traceparent` names. Its attributes are those of "Semantic conventions for HTTP spans", but for
-    the path: that has the names and keys of the data, so the span has the template of the route.
+    """Wrap an ASGI application so that it records a span for each request.
+
+    The span joins the trace in the `traceparent` header, and its attributes follow the semantic
+    conventions for HTTP spans. The exception is the path, which contains user data such as names
+    and keys, so the span records the route template instead.
     """
 
     async def serve(scope: Any, receive: Any, send: Any) -> None:
-        if scope["type"] != "http" or scope["path"] in PROBES:
+        if scope["type"] != "http" or scope["path"] in PROBE_PATHS:
             await app(scope, receive, send)
             return
         headers = {
             name.decode("latin-1"): text.decode("latin-1") for name, text in scope["headers"]
         }
-        asked = scope["method"]
-        method, verb = (asked, asked) if asked in METHODS else (OTHER, "HTTP")
+        original_method = scope["method"]
+        method, span_name = (
+            (original_method, original_method)
+            if original_method in KNOWN_METHODS
+            else (OTHER, "HTTP")
+        )
         attributes = {"http.request.method": method, "url.scheme": scope["scheme"]}
         if method == OTHER:
-            attributes["http.request.method_original"] = asked[:METHOD_MAX]
+            attributes["http.request.method_original"] = original_method[:MAX_METHOD_LENGTH]
         with tracer.start_as_current_span(
-            verb,
+            span_name,
             context=extract(headers),
             kind=SpanKind.SERVER,
-            attributes={**attributes, "url.path": ANY_PATH},
-            record_exception=False,  # its text may have names and keys
+            attributes={**attributes, "url.path": UNMATCHED_ROUTE},
+            # An exception message may contain names and keys.
+            record_exception=False,
             set_status_on_exception=False,
         ) as span:
 
-            def fail(why: str) -> None:
-                span.set_attribute("error.type", why)
+            def fail(error_type: str) -> None:
+                span.set_attribute("error.type", error_type)
                 span.set_status(StatusCode.ERROR)
 
-            async def answer(message: Any) -> None:
+            async def traced_send(message: Any) -> None:
                 if message["type"] == "http.response.start":
                     status, route = message["status"], scope.get("route")
                     span.set_attribute("http.response.status_code", status)
                     if route is not None:
-                        span.update_name(f"{verb} {route.path_format}")
+                        span.update_name(f"{span_name} {route.path_format}")
                         span.set_attribute("http.route", route.path_format)
                         span.set_attribute("url.path", route.path_format)
                     if status >= 500:
                         fail(str(status))
                 elif message["type"] == "http.response.trailers":
                     status = int(dict(message["headers"])[b"grpc-status"])
-                    if status in GRPC_ERRORS:
-                        fail(GRPC_ERRORS[status])
+                    if status in GRPC_SERVER_ERRORS:
+                        fail(GRPC_SERVER_ERRORS[status])
                 await send(message)
 
             try:
-                await app(scope, receive, answer)
+                await app(scope, receive, traced_send)
             except Exception as error:
                 fail(type(error).__qualname__)
                 raise

@@ -1,7 +1,7 @@
-"""What `coterie doctor` finds out at an agent that answers.
+"""The checks that `coterie doctor` runs inside a live agent.
 
-Each check measures something, or reads what the node knows, and returns what is wrong. A limit
-beyond which something counts as wrong is our choice, unless its docstring has a source.
+Each check takes a measurement or inspects the node's state, and reports the problems that it finds.
+The thresholds are heuristics unless their docstrings give a source.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from typing import Any
 
 import trio
 
-from coterie.agent.access.certificates import SOON, Certificates, date
+from coterie.agent.access.certificates import EXPIRY_WARNING_SECONDS, Certificates, format_date
 from coterie.agent.diagnosis.findings import Finding, shortage
-from coterie.agent.process.log_format import RECENT, Past
+from coterie.agent.process.log_format import RECENT, LoggedEvent
 from coterie.gossip import Address
 from coterie.gossip.decrypt_failures import Source
+from coterie.gossip.effects import Trouble
 from coterie.node import internal_api as inner
 from coterie.node.config import place_of
 from coterie.node.diagnosis.process_stats import VITALS
@@ -33,334 +34,381 @@ from coterie.node.discovery.instances import Instance, member_check
 from coterie.node.driver import clock
 from coterie.node.durations import NS
 from coterie.node.node import Node
+from coterie.node.warning_messages import sentence
 
 PADDING = bytes(700)
-"""Makes the datagrams of a question and its answer nearly as large as those with data."""
+"""Makes a query and its response almost as large as a datagram that is full of data."""
 
-ANSWER_SECONDS = 1.0
-"""Seconds that other members have to answer."""
+QUERY_TIMEOUT_SECONDS = 1.0
 
-CLOCK_SECONDS = 1.0
-"""Seconds by which clocks may differ. Of two writes to one key, the later one by the clocks counts,
-and entries with a time to live end by them."""
+MAX_CLOCK_SKEW_SECONDS = 1.0
+"""Maximum acceptable clock skew. Wall clocks decide which of two writes to a key wins, and when
+entries with a TTL expire.
+"""
 
-SYNC_SECONDS = 0.1
-"""Seconds that a disk may take until data is safe on it."""
+MAX_FSYNC_SECONDS = 0.1
 
-SYNCS = 5
-"""How often that is measured."""
+FSYNC_SAMPLES = 5
 
-LAG_SECONDS = 0.1
-"""Seconds by which timers may be late. Members that wait longer for an answer suspect this one."""
+MAX_LOOP_LAG_SECONDS = 0.1
+"""Maximum acceptable timer delay. Longer delays can cause other members to suspect this member."""
 
-TIMERS, PAUSE = 20, 0.01
-"""How many timers are measured, and the seconds of each."""
+LAG_SAMPLES, LAG_SAMPLE_INTERVAL_SECONDS = 20, 0.01
 
-SOURCES_NAMED = 8
-"""The most hosts that are named because their datagrams do not open; `-o json` has more."""
+MAX_LISTED_SOURCES = 8
+"""Maximum number of hosts that get their own finding for undecryptable datagrams. The JSON output
+lists more.
+"""
 
-OUTPUT_SHOWN = 200
-"""The characters of the output of a check that a finding has."""
+MAX_CHECK_OUTPUT_CHARS = 200
+"""Maximum length of a health check's output when it is quoted in a finding."""
 
-SERVICES_NAMED = 8
-"""The most services that are named because they are not well."""
+MAX_LISTED_SERVICES = 8
+"""Maximum number of unhealthy services that get their own finding."""
 
-FILES_MIN = 1024
-"""File descriptors that a process should be allowed: the usual limit."""
+MIN_FILE_LIMIT = 1024
+"""The lowest acceptable file descriptor limit, which is the usual default."""
 
-NEARLY = 0.8
-"""The part of a limit from which on it is nearly reached."""
+FILE_USAGE_THRESHOLD = 0.8
+"""The fraction of the file descriptor limit above which usage is reported."""
 
-TIME = "a time service like chrony, on both machines"
+CLOCK_REMEDY = "run a time service such as chrony on both hosts"
 
-LATELY = 660.0
-"""Seconds for which an event of the log is news. The log repeats a trouble after 600."""
+RECENT_WINDOW_SECONDS = 660.0
+"""How long a logged warning is reported. An ongoing problem is logged again every 600 seconds."""
 
-NAMING = ("secret.differs", "version.differs")
-"""Events of the log that name who sends what cannot be read."""
+UNREADABLE_PEER_EVENTS = ("secret.differs", "version.differs")
+"""Log events that identify a host with which this node cannot exchange datagrams."""
 
-EXAMINED = ("certificate.expiring", "certificate.expired")
-"""Events of the log that are no findings of their own, because their cause is looked at."""
+IGNORED_EVENTS = ("certificate.expiring", "certificate.expired")
+"""Log events that are not reported, because a dedicated check covers their cause."""
 
 
 async def examine(node: Node, certificates: Certificates | None = None) -> dict[str, Any]:
-    """All that is wrong, and what was measured. This takes a second or two."""
-    checkup = Checkup(node)
+    """Run all checks and return the findings and measurements. This takes one or two seconds."""
+    doctor = Doctor(node)
     async with trio.open_nursery() as nursery:
-        for check in (checkup.links, checkup.clocks, checkup.timers, checkup.disk):
+        for check in (
+            doctor.check_reachability,
+            doctor.check_clocks_and_mtu,
+            doctor.check_loop_lag,
+            doctor.check_disk,
+        ):
             nursery.start_soon(check)
-    checkup.services()
-    checkup.datagrams()
-    checkup.measured["common_ports"] = [*inner.common_ports(node)]
-    checkup.state()
-    checkup.files()
+    doctor.check_services()
+    doctor.measure_dropped_datagrams()
+    doctor.measured["common_ports"] = [*inner.common_ports(node)]
+    doctor.check_membership()
+    doctor.check_file_limit()
     if certificates is not None:
-        checkup.certificate(certificates.expiry())
-    checkup.log()
-    checkup.strangers()
-    findings = [each._asdict() for each in sorted(checkup.findings)]
-    return {"findings": findings, "measured": dict(sorted(checkup.measured.items()))}
+        doctor.check_certificate(certificates.expiry())
+    # The order matters: check_log() removes the sources that it reports, so none is reported twice.
+    doctor.check_log()
+    doctor.check_unknown_sources()
+    findings = [each._asdict() for each in sorted(doctor.findings)]
+    return {"findings": findings, "measured": dict(sorted(doctor.measured.items()))}
 
 
-class Checkup:
-    """One examination of a node."""
+class Doctor:
+    """Runs checks on a node and collects their findings and measurements."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.findings: list[Finding] = []
         self.measured: dict[str, Any] = {}
-        self._unopened: dict[str, Source] = {}
-        """The hosts that have sent datagrams lately which do not open."""
+        self._undecryptable_sources: dict[str, Source] = {}
+        """The hosts that recently sent datagrams that failed to decrypt."""
 
-    def _found(self, check: str, what: str, remedy: str = "") -> None:
+    def _report(self, check: str, what: str, remedy: str = "") -> None:
         self.findings.append(Finding(check, what, remedy))
 
-    def state(self) -> None:
-        """Whether the node can be relied on, and sees the members that it expects."""
+    def check_membership(self) -> None:
+        """Check that the node is ready and that the expected members are alive."""
         node = self._node
         if not node.readiness.ready:
-            self._found("ready", f"the agent is not ready: {node.readiness.reason}")
+            self._report("ready", f"the agent is not ready: {node.readiness.reason}")
         failed = inner.peer(node).failed()
         if failed:
             names = " ".join(failed[:8])
             more = f" and {len(failed) - 8} more" if len(failed) > 8 else ""
-            remedy = f"start again what has failed, or coterie force-leave {names}"
-            self._found("members", f"failed: {', '.join(failed[:8])}{more}", remedy)
+            remedy = f"restart the failed members, or run `coterie force-leave {names}`"
+            self._report("members", f"failed: {', '.join(failed[:8])}{more}", remedy)
         quorum = node.quorum
-        # The state follows some seconds after the count: that most are back is no trouble.
+        # The quorum state lags the count by a few seconds. Do not report a majority that has just
+        # recovered.
         if quorum.state == "minority" and 2 * quorum.present <= quorum.expected:
             what = f"this agent sees {quorum.present} of {quorum.expected} expected members"
-            self._found("members", what, "coterie info names those that are missing")
+            self._report("members", what, "run `coterie info` to list the missing members")
 
-    async def links(self) -> None:
-        """Whether other members reach this one at the address that it announces, and it them."""
+    async def check_reachability(self) -> None:
+        """Check that this member and the other members can reach each other's advertised
+        addresses.
+        """
         node = self._node
-        found = await node.reachability(ANSWER_SECONDS)
+        reachability = await node.reachability(QUERY_TIMEOUT_SECONDS)
         own = node.name
-        deaf = [row["from"] for row in found["unreached"] if row["to"] == own]
-        lost = [row["to"] for row in found["unreached"] if row["from"] == own]
-        if deaf:
-            what = f"{', '.join(deaf)} cannot reach this agent at {node.address}"
+        inbound_failures = [row["from"] for row in reachability["unreached"] if row["to"] == own]
+        outbound_failures = [row["to"] for row in reachability["unreached"] if row["from"] == own]
+        if inbound_failures:
+            what = f"{', '.join(inbound_failures)} cannot reach this agent at {node.address}"
             port = node.address.port
-            self._found("address", what, f"allow UDP {port} to this machine; --advertise ADDRESS")
-        if lost:
-            what = f"this agent cannot reach {', '.join(lost)}"
-            self._found("address", what, "coterie reachability; allow UDP between the machines")
-        others = len(found["unreached"]) - len(deaf) - len(lost)
+            self._report("address", what, f"open UDP port {port} on this host, or set --advertise")
+        if outbound_failures:
+            what = f"this agent cannot reach {', '.join(outbound_failures)}"
+            self._report("address", what, "run `coterie reachability`; allow UDP between the hosts")
+        others = len(reachability["unreached"]) - len(inbound_failures) - len(outbound_failures)
         if others:
-            self._found(
-                "address", f"{others} links between others are down", "coterie reachability"
+            self._report(
+                "address",
+                f"{others} links between other members are down",
+                "run `coterie reachability`",
             )
 
-    async def clocks(self) -> None:
-        """Whether the clocks of the members agree, and full datagrams arrive both ways."""
+    async def check_clocks_and_mtu(self) -> None:
+        """Check that the members' clocks agree and that large datagrams arrive in both
+        directions.
+        """
         node = self._node
-        offsets, silent = await self._ask(PADDING, None)
-        if silent:  # they may be slow, or only small datagrams pass
-            small, silent = await self._ask(b"", silent)
-            offsets |= small
+        offsets, silent = await self._query_clock_offsets(PADDING, None)
+        if silent:
+            # Retry without padding to distinguish unresponsive members from an MTU problem.
+            small_only, silent = await self._query_clock_offsets(b"", silent)
+            offsets |= small_only
             if silent:
-                what = f"{', '.join(silent)} did not answer within {ANSWER_SECONDS:g} s"
-                self._found("members", what, f"coterie why {silent[0]}")
-            if small:
-                what = f"large datagrams are lost between this agent and {', '.join(sorted(small))}"
-                remedy = "an MTU of 1280 or more on the way; firewalls that drop fragments"
-                self._found("datagrams", what, remedy)
+                what = f"{', '.join(silent)} did not respond within {QUERY_TIMEOUT_SECONDS:g} s"
+                self._report("members", what, f"run `coterie why {silent[0]}`")
+            if small_only:
+                names = ", ".join(sorted(small_only))
+                what = f"large datagrams are lost between this agent and {names}"
+                remedy = "ensure a path MTU of at least 1280, and that no firewall drops fragments"
+                self._report("datagrams", what, remedy)
         if node.statistics().undelivered.get("EMSGSIZE"):
-            what = (
-                "this machine could not send datagrams, because they are too large for its network"
-            )
-            self._found("datagrams", what, "an MTU of 1280 or more")
+            what = "this host could not send datagrams that were too large for its network"
+            self._report("datagrams", what, "raise the MTU to at least 1280")
         offsets.pop(node.name, None)
-        self.measured["clock_offsets"] = {name: round(by, 3) for name, by in offsets.items()}
-        apart = {name: by for name, by in offsets.items() if abs(by) > CLOCK_SECONDS}
-        if len(apart) > max(1, len(offsets) / 2):
-            by = median(apart.values())
-            self._found("clock", f"this machine's clock is {apart_from(-by)} the others", TIME)
+        self.measured["clock_offsets"] = {
+            name: round(offset, 3) for name, offset in offsets.items()
+        }
+        skewed = {
+            name: offset for name, offset in offsets.items() if abs(offset) > MAX_CLOCK_SKEW_SECONDS
+        }
+        # If most of the other clocks differ, this host's clock is probably the wrong one.
+        if len(skewed) > max(1, len(offsets) / 2):
+            offset = median(skewed.values())
+            self._report(
+                "clock", f"this host's clock is {format_offset(-offset)} the others", CLOCK_REMEDY
+            )
             return
-        for name, by in apart.items():
-            self._found("clock", f"that of {name} is {apart_from(by)} this machine's", TIME)
+        for name, offset in skewed.items():
+            self._report(
+                "clock", f"the clock of {name} is {format_offset(offset)} this host's", CLOCK_REMEDY
+            )
 
-    async def _ask(
+    async def _query_clock_offsets(
         self, padding: bytes, names: Sequence[str] | None
     ) -> tuple[dict[str, float], list[str]]:
-        """By how many seconds the clocks of members are ahead, and who did not answer."""
-        asked = time.time_ns()
-        answers = await self._node.query(VITALS, padding, timeout=ANSWER_SECONDS, where=names)
+        """Return each member's clock offset in seconds, and the members that did not respond."""
+        sent_at = time.time_ns()
+        answers = await self._node.query(
+            VITALS, padding, timeout=QUERY_TIMEOUT_SECONDS, where=names
+        )
         offsets = {}
         async for answer in answers:
-            middle = (asked + time.time_ns()) / 2
+            midpoint = (sent_at + time.time_ns()) / 2
             if (
                 isinstance(answer.payload, dict)
                 and type(clock := answer.payload.get("clock")) is int
             ):
-                offsets[answer.responder] = (clock - middle) / NS
+                offsets[answer.responder] = (clock - midpoint) / NS
         return offsets, list(answers.silent)
 
-    async def timers(self) -> None:
-        """Whether the event loop goes round in time."""
-        late = []
-        for _ in range(TIMERS):
-            due = trio.current_time() + PAUSE
+    async def check_loop_lag(self) -> None:
+        """Check that the event loop fires timers on time."""
+        lags = []
+        for _ in range(LAG_SAMPLES):
+            due = trio.current_time() + LAG_SAMPLE_INTERVAL_SECONDS
             await trio.sleep_until(due)
-            late.append(trio.current_time() - due)
-        self.measured["loop_lag"] = round(max(late), 4)
-        if max(late) > LAG_SECONDS:
-            what = f"timers of this agent fire up to {max(late):.2f} s late"
-            self._found("lag", what, "more CPU for this machine, or fewer programs on it")
+            lags.append(trio.current_time() - due)
+        self.measured["loop_lag"] = round(max(lags), 4)
+        if max(lags) > MAX_LOOP_LAG_SECONDS:
+            what = f"this agent's timers fire up to {max(lags):.2f} s late"
+            self._report("lag", what, "add CPU capacity, or reduce the load on this host")
 
-    async def disk(self) -> None:
-        """Whether the disk of the data directory is fast and has room."""
+    async def check_disk(self) -> None:
+        """Check the fsync latency and free space of the data directory's disk."""
         if self._node.config.data_dir is None:
             return
         directory = place_of(self._node.config.data_dir)
-        alone = trio.CapacityLimiter(1)
+        limiter = trio.CapacityLimiter(1)
         try:
-            took = await trio.to_thread.run_sync(time_of_sync, directory, limiter=alone)
+            fsync_seconds = await trio.to_thread.run_sync(measure_fsync, directory, limiter=limiter)
             free = shutil.disk_usage(directory).free
             self.findings += shortage(directory, free)
         except OSError as error:
-            self._found("disk", f"{directory} cannot be written to ({error.strerror})")
+            self._report("disk", f"cannot write to {directory} ({error.strerror})")
             return
-        self.measured |= {"disk_sync": round(took, 4), "disk_free": free}
-        if took > SYNC_SECONDS:
-            what = f"an fsync in {directory} takes {took:.2f} s"
-            self._found("disk", what, "a faster disk, or one that other programs do not write to")
+        self.measured |= {"disk_sync": round(fsync_seconds, 4), "disk_free": free}
+        if fsync_seconds > MAX_FSYNC_SECONDS:
+            what = f"an fsync in {directory} takes {fsync_seconds:.2f} s"
+            self._report("disk", what, "use a faster or dedicated disk")
 
-    def services(self) -> None:
-        """Whether each service has an instance that takes requests, and each check a member that
-        runs it.
+    def check_services(self) -> None:
+        """Check that each service has a healthy instance, and that no check belongs to a failed
+        member.
         """
         if inner.unheard(self._node):
             return
-        services, sick = self._node.services, list[Finding]()
-        lost: dict[str, list[str]] = {
-            name: ["its machine"] for name, checks in services.machine_checks().items() if checks
+        services, problems = self._node.services, list[Finding]()
+        checks_by_member: dict[str, list[str]] = {
+            name: ["its host"] for name, checks in services.machine_checks().items() if checks
         }
         for name in services.names():
             instances = services.instances(name)
             for each in instances:
-                lost.setdefault(each.member.name, []).append(name)
+                checks_by_member.setdefault(each.member.name, []).append(name)
             if instances and not any(each.healthy for each in instances):
-                what = f"{name} has no healthy instance, of {len(instances)}"
-                why = next(filter(None, map(why_critical, instances)), "")
-                remedy = f"coterie services list {shlex.quote(name)}"
-                sick.append(Finding("services", f"{what} ({why})" if why else what, remedy))
-        for name in sorted(lost):
+                what = f"{name} has no healthy instance out of {len(instances)}"
+                why = next(filter(None, map(critical_reason, instances)), "")
+                remedy = f"run `coterie services list {shlex.quote(name)}`"
+                problems.append(Finding("services", f"{what} ({why})" if why else what, remedy))
+        for name in sorted(checks_by_member):
             member = inner.peer(self._node).services.member(name)
             if member is not None and member_check(member) is not None:
-                about = ", ".join(dict.fromkeys(lost[name][:SERVICES_NAMED]))
-                what = f"{name} has failed, and nothing runs its checks: of {about}"
-                remedy = f"start {name} again, or coterie force-leave {shlex.quote(name)}"
-                sick.append(Finding("services", what, remedy))
-        self.findings += sick[:SERVICES_NAMED]
-        if len(sick) > SERVICES_NAMED:
-            what = f"{len(sick) - SERVICES_NAMED} more are not well"
-            self._found("services", what, "coterie services")
+                affected = ", ".join(dict.fromkeys(checks_by_member[name][:MAX_LISTED_SERVICES]))
+                what = f"{name} has failed, so its checks are not running for: {affected}"
+                remedy = f"restart {name}, or run `coterie force-leave {shlex.quote(name)}`"
+                problems.append(Finding("services", what, remedy))
+        self.findings += problems[:MAX_LISTED_SERVICES]
+        if len(problems) > MAX_LISTED_SERVICES:
+            what = f"{len(problems) - MAX_LISTED_SERVICES} more problems are not shown"
+            self._report("services", what, "run `coterie services`")
 
-    def datagrams(self) -> None:
-        """Which hosts send datagrams that do not open, how many, and when they did last."""
+    def measure_dropped_datagrams(self) -> None:
+        """Record the dropped datagrams by reason, and the decryption failures by source host."""
         self.measured["dropped"] = dict(self._node.statistics().dropped)
-        now, told = time.time(), []
+        now, sources = time.time(), []
         for source in inner.peer(self._node).unopened():
             age = (clock() - source.last) / NS
             last = datetime.fromtimestamp(now - age, UTC).isoformat(timespec="milliseconds")
             address = str(source.address)
-            told.append({"address": address, "datagrams": source.datagrams, "last": last})
-            if age < LATELY:
-                self._unopened[source.address.host] = source
-        self.measured["unopened"] = told
+            sources.append({"address": address, "datagrams": source.datagrams, "last": last})
+            if age < RECENT_WINDOW_SECONDS:
+                self._undecryptable_sources[source.address.host] = source
+        self.measured["unopened"] = sources
 
-    def strangers(self) -> None:
-        """The hosts among them that the log does not name: no members run there."""
-        others = list(self._unopened.values())
-        for source in others[:SOURCES_NAMED]:
-            past = ago((clock() - source.last) / NS)
-            do = "does" if source.datagrams == 1 else "do"
-            what = f"{source.datagrams} from {source.address} {do} not open, the last {past}"
-            self._found("datagrams", what, "tcpdump, which shows what they are")
-        if len(others) > SOURCES_NAMED:
-            what = f"those of {len(others) - SOURCES_NAMED} other hosts do not open either"
-            self._found("datagrams", what, "coterie doctor -o json")
+    def check_unknown_sources(self) -> None:
+        """Report the sources of undecryptable datagrams that the log does not mention.
 
-    def files(self) -> None:
-        """Whether this process may open enough files."""
-        most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        These hosts do not run members; otherwise the node would have logged a warning about them.
+        """
+        others = list(self._undecryptable_sources.values())
+        for source in others[:MAX_LISTED_SOURCES]:
+            age = format_age((clock() - source.last) / NS)
+            count = pluralize(source.datagrams, "datagram")
+            what = f"cannot decrypt {count} from {source.address}, most recently {age}"
+            self._report("datagrams", what, "inspect them with tcpdump")
+        if len(others) > MAX_LISTED_SOURCES:
+            what = f"cannot decrypt datagrams from {len(others) - MAX_LISTED_SOURCES} more hosts"
+            self._report("datagrams", what, "run `coterie doctor -o json`")
+
+    def check_file_limit(self) -> None:
+        """Check that the file descriptor limit is high enough and not nearly reached."""
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         used = 0
         with suppress(OSError):
             used = len(os.listdir("/dev/fd"))
-        self.measured |= {"files": used, "files_limit": most}
-        if most != resource.RLIM_INFINITY and (most < FILES_MIN or used > NEARLY * most):
-            what = f"this agent has {used} files and connections open, and may have {most}"
-            self._found("files", what, "ulimit -n 65536, or LimitNOFILE= of its service")
+        self.measured |= {"files": used, "files_limit": limit}
+        if limit != resource.RLIM_INFINITY and (
+            limit < MIN_FILE_LIMIT or used > FILE_USAGE_THRESHOLD * limit
+        ):
+            what = f"this agent has {used} open files and connections, and its limit is {limit}"
+            self._report("files", what, "run `ulimit -n 65536`, or set LimitNOFILE= in its unit")
 
-    def certificate(self, ends: float) -> None:
-        """Whether the certificate of the HTTP server needs to be renewed."""
-        left = ends - time.time()
-        if left < SOON:
-            what = f"that of this agent {'has expired' if left < 0 else 'expires'} on {date(ends)}"
-            self._found("certificate", what, "a new one in the same file")
+    def check_certificate(self, expires_at: float) -> None:
+        """Check whether the HTTP server's certificate needs to be renewed."""
+        remaining = expires_at - time.time()
+        if remaining < EXPIRY_WARNING_SECONDS:
+            verb = "expired" if remaining < 0 else "expires"
+            what = f"this agent's certificate {verb} on {format_date(expires_at)}"
+            self._report("certificate", what, "write a renewed certificate to the same file")
 
-    def log(self) -> None:
-        """What the log has warned of lately, and how long ago: it may be over. That names also who
-        sends what cannot be read; then the number of such datagrams follows.
+    def check_log(self) -> None:
+        """Report recent log warnings with their age, since the problem may already be resolved.
+
+        A warning about undecryptable datagrams also gets the number of those datagrams.
         """
         now = time.time()
-        said = dict[tuple[str, str], Past]()
-        for past in RECENT.since(now - LATELY, logging.WARNING):
-            about = past.message
-            if past.event in NAMING:  # either side may say that it cannot read the other
-                about = Address.parse(past.values["address"]).host
-            known = said.get((past.event, about))
-            # What arrives here comes first: it has a number.
-            if past.event not in EXAMINED and not (known and known.message.startswith("what ")):
-                said[past.event, about] = past
-        for (event, _), past in said.items():
+        warnings = dict[tuple[str, str], LoggedEvent]()
+        for logged in RECENT.since(now - RECENT_WINDOW_SECONDS, logging.WARNING):
+            subject = logged.message
+            # Either side may report the failure to decrypt, so group these warnings by host.
+            if logged.event in UNREADABLE_PEER_EVENTS:
+                subject = Address.parse(logged.values["address"]).host
+            previous = warnings.get((logged.event, subject))
+            # Prefer a warning about incoming datagrams, because the datagram count refers to them.
+            if logged.event not in IGNORED_EVENTS and not (
+                previous and is_about_incoming(previous)
+            ):
+                warnings[logged.event, subject] = logged
+        for (event, _), logged in warnings.items():
             source = None
-            if event in NAMING:
-                source = self._unopened.pop(Address.parse(past.values["address"]).host, None)
-            count = "" if source is None else f" ({counted(source.datagrams, 'datagram')})"
-            self._found(event, f"{ago(now - past.time)}: {past.message}{count}")
+            if event in UNREADABLE_PEER_EVENTS:
+                source = self._undecryptable_sources.pop(
+                    Address.parse(logged.values["address"]).host, None
+                )
+            count = "" if source is None else f" ({pluralize(source.datagrams, 'datagram')})"
+            self._report(event, f"{format_age(now - logged.time)}: {logged.message}{count}")
 
 
-def counted(number: int, what: str) -> str:
-    """So many of a thing."""
-    return f"{number} {what}{'' if number == 1 else 's'}"
+def is_about_incoming(logged: LoggedEvent) -> bool:
+    """Return whether `logged` warns that this node cannot decrypt another host's datagrams."""
+    if logged.event not in UNREADABLE_PEER_EVENTS:
+        return False
+    # Both directions share one event name, so only the message distinguishes them.
+    address = Address.parse(logged.values["address"])
+    return logged.message.startswith(sentence(Trouble("unreadable", address, "")).text)
 
 
-def why_critical(instance: Instance) -> str:
-    """What the first check says of an instance that takes no requests."""
+def pluralize(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def critical_reason(instance: Instance) -> str:
+    """Return why `instance` is unhealthy: maintenance, or the output of its first critical
+    check.
+    """
     if instance.maintenance is not None:
         return f"maintenance {instance.maintenance}".strip()
     checks = (member_check(instance.member), *instance.checks, *instance.machine_checks)
-    found = [each for each in checks if each is not None and each.status == "critical"]
-    return " ".join((found[0].output or found[0].notes).split())[:OUTPUT_SHOWN] if found else ""
+    critical = [each for each in checks if each is not None and each.status == "critical"]
+    if not critical:
+        return ""
+    return " ".join((critical[0].output or critical[0].notes).split())[:MAX_CHECK_OUTPUT_CHARS]
 
 
-def apart_from(seconds: float) -> str:
-    """How a clock goes that is so many seconds ahead."""
+def format_offset(seconds: float) -> str:
+    """Describe a clock offset, for example "3.0 s ahead of"."""
     return f"{abs(seconds):.1f} s {'ahead of' if seconds > 0 else 'behind'}"
 
 
-def ago(seconds: float) -> str:
-    """How long ago something was, for a reader."""
+def format_age(seconds: float) -> str:
     return f"{seconds:.0f} s ago" if seconds < 60 else f"{seconds / 60:.0f} min ago"
 
 
-def time_of_sync(directory: str | Path) -> float:
-    """The seconds that it takes until a page is on the disk: the median of some tries."""
-    took = []
+def measure_fsync(directory: str | Path) -> float:
+    """Return the median time in seconds to fsync one page in `directory`."""
+    durations = []
     with tempfile.TemporaryFile(dir=directory) as file:
-        for _ in range(SYNCS):
+        for _ in range(FSYNC_SAMPLES):
             file.write(bytes(4096))
             file.flush()
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             os.fsync(file.fileno())
-            took.append(time.perf_counter() - began)
-    return median(took)
+            durations.append(time.perf_counter() - started_at)
+    return median(durations)
 
 
 def median(numbers: Iterable[float]) -> float:
-    """The middle one; the `statistics` of the standard library take a megabyte."""
+    """Return the upper median. Importing `statistics` instead would cost a megabyte of memory."""
     ordered = sorted(numbers)
     return ordered[len(ordered) // 2]

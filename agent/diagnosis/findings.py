@@ -1,4 +1,4 @@
-"""What is wrong, and what to do about it."""
+"""The findings that `coterie doctor` reports."""
 
 from __future__ import annotations
 
@@ -7,23 +7,25 @@ from pathlib import Path
 from typing import NamedTuple
 
 FREE_BYTES_MIN = 100 * 2**20
-"""Free bytes on the disk of the data directory, below which it is nearly full."""
+"""Free space below which the data directory's disk is reported as nearly full."""
 
 
 class Finding(NamedTuple):
-    """One thing that is wrong."""
+    """A problem and a suggested fix."""
 
     check: str
-    """What was looked at: a word that stays as it is."""
+    """The name of the check. Scripts may rely on these names, so they must not change."""
     what: str
     remedy: str = ""
 
     def __str__(self) -> str:
-        """The line that `coterie doctor` prints."""
+        """Return the line that `coterie doctor` prints."""
         return f"{self.check}: {self.what}" + (f"; try: {self.remedy}" if self.remedy else "")
 
 
 def shortage(directory: Path, free: int) -> Iterator[Finding]:
-    """That the disk of a directory is nearly full, if it is: so many bytes are free."""
+    """Yield a finding if `free`, the number of free bytes on the disk of `directory`, is too
+    low.
+    """
     if free < FREE_BYTES_MIN:
-        yield Finding("disk", f"{directory} has {free >> 20} MiB left", "make room")
+        yield Finding("disk", f"{directory} has only {free >> 20} MiB free", "free up disk space")

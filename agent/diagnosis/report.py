@@ -1,7 +1,8 @@
-"""What `coterie debug` tells a maintainer of an agent: neither secrets nor what users wrote.
+"""Builds the agent's part of the `coterie debug` report, which contains no secrets or user data.
 
-Of the log there are the names of events and those of their values that cannot be of users; of an
-error its type and place, and not its text; of tags and tables in the settings their keys.
+For log events, the report includes the event name and only those fields that cannot contain user
+data. For exceptions, it includes the type and the stack, but not the message. For settings that are
+tables, such as tags, it includes only the keys.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any
 
 import trio
 
-from coterie.agent.process.log_format import RECENT, Past, place
+from coterie.agent.process.log_format import RECENT, LoggedEvent, describe_frame
 from coterie.node.config import Config
 from coterie.node.log_events import USER_FIELDS
 from coterie.node.node import Node
@@ -29,17 +30,17 @@ PACKAGES = (
     "coterie trio msgpack pynacl sortedcontainers starlette httptools h2"
     " protobuf dnspython opentelemetry-sdk"
 ).split()
-"""Those whose versions are told."""
+"""The packages whose versions are reported."""
 
 
 async def report(node: Node) -> dict[str, Any]:
-    """All parts that an agent has no other routes for."""
+    """Return the parts of the debug report that are not available from other API routes."""
     return {
         "why": {each.name: cases for each in node.members() if (cases := node.why(each.name))},
         "reachability": await node.reachability(),
         "names": Counter(node.names().values()),
         "settings": settings(node.config),
-        "log": [event(past) for past in RECENT.since(0)],
+        "log": [redact_event(logged) for logged in RECENT.since(0)],
         "tasks": [*tasks()],
         "threads": [*threads()],
         "versions": versions(),
@@ -47,14 +48,16 @@ async def report(node: Node) -> dict[str, Any]:
 
 
 def settings(config: Config) -> dict[str, Any]:
-    """All settings. A field that `repr` does not show is a secret."""
+    """Return all settings, redacted. A field that is excluded from `repr` is treated as a
+    secret.
+    """
     return {
-        field.name: _shown(getattr(config, field.name), secret=not field.repr)
+        field.name: _redact(getattr(config, field.name), secret=not field.repr)
         for field in fields(config)
     }
 
 
-def _shown(value: Any, *, secret: bool) -> Any:
+def _redact(value: Any, *, secret: bool) -> Any:
     if value is not None and secret:
         return "(hidden)"
     if isinstance(value, Mapping):
@@ -62,47 +65,50 @@ def _shown(value: Any, *, secret: bool) -> Any:
     return str(value) if isinstance(value, Path) else value
 
 
-def event(past: Past) -> dict[str, Any]:
-    """An event of the log."""
+def redact_event(logged: LoggedEvent) -> dict[str, Any]:
+    """Return a log event without its message and without fields that may contain user data."""
     content: dict[str, Any] = {
-        "time": datetime.fromtimestamp(past.time, UTC).isoformat(timespec="milliseconds"),
-        "level": logging.getLevelName(past.level),
-        "event": past.event,
+        "time": datetime.fromtimestamp(logged.time, UTC).isoformat(timespec="milliseconds"),
+        "level": logging.getLevelName(logged.level),
+        "event": logged.event,
     }
-    content |= {name: value for name, value in past.values.items() if name not in USER_FIELDS}
-    return content | ({"error": past.error, "at": past.places} if past.error else {})
+    content |= {name: value for name, value in logged.values.items() if name not in USER_FIELDS}
+    return content | ({"error": logged.error, "at": logged.stack} if logged.error else {})
 
 
 def tasks() -> Iterator[str]:
-    """The tree of trio's tasks, a line for each, and indented below it where it waits."""
+    """Yield the trio task tree as indented lines, with each task's await stack below its name."""
     root = trio.lowlevel.current_root_task()
-    waiting = [] if root is None else [(root, 0)]
-    while waiting:
-        task, depth = waiting.pop()
+    pending = [] if root is None else [(root, 0)]
+    while pending:
+        task, depth = pending.pop()
         yield f"{'  ' * depth}{task.name}"
         for frame, line in task.iter_await_frames():
-            yield f"{'  ' * depth}  | {place(frame, line)}"
+            yield f"{'  ' * depth}  | {describe_frame(frame, line)}"
         children = [child for nursery in task.child_nurseries for child in nursery.child_tasks]
-        waiting += [(child, depth + 1) for child in children]
+        pending += [(child, depth + 1) for child in children]
 
 
 def threads() -> Iterator[str]:
-    """The threads, and below each where it is."""
+    """Yield the name of each thread, followed by its stack."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
-    for number, frame in sys._current_frames().items():
-        yield names.get(number, "a thread of another library")
-        stack = [f"  | {place(within, line)}" for within, line in traceback.walk_stack(frame)]
+    for thread_id, frame in sys._current_frames().items():
+        yield names.get(thread_id, "unknown thread")
+        stack = [
+            f"  | {describe_frame(caller, line)}" for caller, line in traceback.walk_stack(frame)
+        ]
         yield from reversed(stack)
 
 
 def versions() -> dict[str, str]:
-    """Those of Python, of the system and of packages."""
-    from importlib.metadata import PackageNotFoundError, version  # half a megabyte
+    """Return the versions of Python, the operating system and the packages in `PACKAGES`."""
+    # This import is deferred because it costs half a megabyte of memory.
+    from importlib.metadata import PackageNotFoundError, version
 
-    found = {"python": sys.version, "system": platform.platform()}
+    result = {"python": sys.version, "system": platform.platform()}
     for package in PACKAGES:
         try:
-            found[package] = version(package)
+            result[package] = version(package)
         except PackageNotFoundError:
-            found[package] = "not installed"
-    return found
+            result[package] = "not installed"
+    return result

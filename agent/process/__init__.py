@@ -1,1 +1,1 @@
-"""What a daemon needs of its system: signals, a terminal, its log, its supervisor, sockets."""
+"""The daemon's integration with the operating system: signals, logging, sockets and systemd."""

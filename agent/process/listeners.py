@@ -1,6 +1,6 @@
-"""The sockets at which an agent answers HTTP.
+"""The listening sockets of the agent's HTTP API.
 
-They are opened before the node starts, so that an agent whose port is taken never joins the
+The sockets are opened before the node starts, so an agent whose port is in use never joins the
 cluster.
 """
 
@@ -20,43 +20,45 @@ from coterie.gossip import Address
 from coterie.node.config import Config
 from coterie.node.errors import StartError
 
-OTHERS = 0o117
-"""What nobody may do with a Unix socket: to connect is for its user, and for its group if the umask
-allows that."""
+SOCKET_UMASK = 0o117
+"""Permission bits that a Unix socket never gets. Only its owner may connect, and also its group if
+the process's umask allows that.
+"""
 
 
 class Listeners(NamedTuple):
-    """The sockets of one agent, which listen already."""
+    """An agent's listening sockets."""
 
     http: socket.socket | None
-    """For all requests, over TCP."""
+    """The TCP socket for the full API."""
     local: socket.socket | None = None
-    """For all requests, at a Unix socket."""
+    """The Unix socket for the full API."""
     health: socket.socket | None = None
-    """For probes alone, over TCP."""
+    """The TCP socket that serves only health probes."""
 
     def url(self, scheme: str) -> str:
-        """Where the agent is reached, as its log and its status say."""
+        """Return the agent's URL as shown in its log and its status."""
         if self.http is None:
             return self.local_url
         return f"{scheme}://{Address(*self.http.getsockname()[:2])}"
 
     @property
     def local_url(self) -> str:
-        assert self.local is not None, "an agent has an HTTP address"
+        assert self.local is not None, "an agent must have an HTTP address"
         return f"unix:{Path(self.local.getsockname()).absolute()}"
 
-    def for_commands(self, scheme: str) -> str:
-        """Where the commands that the agent runs reach it."""
+    def url_for_commands(self, scheme: str) -> str:
+        """Return the address at which commands started by the agent can reach it."""
         if self.local is not None or self.http is None:
             return self.local_url
         host, port = self.http.getsockname()[:2]
-        here = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # no address to call
-        address = str(Address(here.get(host, host), port))
+        # A client cannot connect to a wildcard address.
+        loopback_for = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104
+        address = str(Address(loopback_for.get(host, host), port))
         return address if scheme == "http" else f"{scheme}://{address}"
 
-    async def first_call(self) -> None:
-        """Wait for a connection at any of them."""
+    async def wait_for_connection(self) -> None:
+        """Wait until any of the sockets has a pending connection."""
         async with trio.open_nursery() as nursery:
 
             async def wait(listener: socket.socket) -> None:
@@ -70,7 +72,7 @@ class Listeners(NamedTuple):
 
 @contextmanager
 def opened(config: Config) -> Iterator[Listeners]:
-    """All sockets that a configuration names; `StartError` when one cannot be opened."""
+    """Open all HTTP sockets in `config`, or raise `StartError`."""
     http, path, health = config.http_address, config.http_socket, config.health_address
     with ExitStack() as stack:
         yield Listeners(
@@ -81,45 +83,50 @@ def opened(config: Config) -> Iterator[Listeners]:
 
 
 def listen(address: Address, setting: str = "http") -> socket.socket:
-    """The listening socket at the address that a setting has."""
+    """Return a TCP socket that listens on `address`. `setting` is the flag to name in an error."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    try:  # at `::`, IPv4 too, whatever the default of the system is
+    try:
+        # Make `::` accept IPv4 too, regardless of the system default.
         return socket.create_server(address, family=family, dualstack_ipv6=address.host == "::")
     except (OSError, ValueError) as error:
         what, why = f"cannot serve HTTP on {address}", getattr(error, "strerror", str(error))
-        why = why.partition(" (while")[0]  # it repeats the address
-        raise StartError(what, why=why, remedy=f"another --{setting} address") from None
+        # Remove the part of the message that repeats the address.
+        why = why.partition(" (while")[0]
+        raise StartError(what, why=why, remedy=f"pass a different --{setting} address") from None
 
 
 @contextmanager
 def listening_at(path: Path) -> Iterator[socket.socket]:
-    """A Unix socket, whose file is removed at the end. The file of an agent that was killed is
-    replaced, and nothing else.
+    """Listen on a Unix socket at `path`, and remove the socket file on exit.
+
+    A stale socket from an agent that was killed is replaced. Any other existing file is an error.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
-        before = os.umask(0)
-        os.umask(before | OTHERS)  # from its first moment on
+        previous_umask = os.umask(0)
+        # Use the umask instead of chmod, so that the socket never has wider permissions.
+        os.umask(previous_umask | SOCKET_UMASK)
         try:
-            if _is_left_behind(path):
+            if _is_stale_socket(path):
                 path.unlink()
             listener.bind(str(path))
             listener.listen()
-            own = path.stat().st_ino
+            inode = path.stat().st_ino
         except OSError as error:
             what, why = f"cannot serve HTTP on unix:{path}", error.strerror or str(error)
-            raise StartError(what, why=why, remedy="another --http address") from None
+            raise StartError(what, why=why, remedy="pass a different --http address") from None
         finally:
-            os.umask(before)
+            os.umask(previous_umask)
         try:
             yield listener
         finally:
             with suppress(OSError):
-                if path.stat().st_ino == own:  # else it is that of a later agent
+                # A different inode means that a newer agent has replaced the socket.
+                if path.stat().st_ino == inode:
                     path.unlink()
 
 
-def _is_left_behind(path: Path) -> bool:
-    """Whether this is a Unix socket at which no process listens."""
+def _is_stale_socket(path: Path) -> bool:
+    """Return whether `path` is a Unix socket on which no process is listening."""
     try:
         if not stat.S_ISSOCK(path.stat().st_mode):
             return False

@@ -1,4 +1,4 @@
-"""The forms in which an agent writes its log: a line of text for each event, or a line of JSON."""
+"""The agent's log formats (text and JSON), and an in-memory buffer of recent log events."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from typing import Any, NamedTuple
 
 from coterie.node.log_events import OTHER, event_of
 
-EVENTS_KEPT = 200
-"""The latest events that an agent keeps, for `coterie doctor` and `debug`."""
+MAX_RECENT_EVENTS = 200
+"""The number of recent events that an agent retains for `coterie doctor` and `coterie debug`."""
 
 
-LENGTH = 1000
-"""The characters that are kept of a message, and of each value in it."""
+MAX_STRING_LENGTH = 1000
+"""Maximum length of a retained message, and of each of its field values."""
 
-PLACES = 32
-"""The frames that are kept of an exception, the innermost ones."""
+MAX_STACK_FRAMES = 32
+"""Maximum number of frames retained for an exception. The innermost frames are kept."""
 
 
-class TextFormat(logging.Formatter):
-    """The time in UTC, the level and the sentence."""
+class TextFormatter(logging.Formatter):
+    """Formats a record as the UTC time, the level and the message."""
 
     default_time_format = "%Y-%m-%dT%H:%M:%S"
     default_msec_format = "%s.%03dZ"
@@ -37,13 +37,14 @@ class TextFormat(logging.Formatter):
         super().__init__("%(asctime)s %(levelname)s %(message)s")
 
 
-class JsonFormat(TextFormat):
-    """An object with the same, the name of the event, and each value in the sentence by its name.
-    `exception` has the traceback, if there is one.
+class JsonFormatter(TextFormatter):
+    """Formats a record as one line of JSON.
+
+    The object has the time, level and message, the event name, and a field for each value in the
+    message. If there is a traceback, it is in `exception`.
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """One line."""
         event, values = event_of(record)
         content: dict[str, Any] = {
             "time": self.formatTime(record),
@@ -58,12 +59,12 @@ class JsonFormat(TextFormat):
         return json.dumps(content, ensure_ascii=encoding.lower() not in ("utf-8", "utf8"))
 
 
-FORMATS = {"text": TextFormat, "json": JsonFormat}
-"""The values of the setting `log_format`."""
+FORMATTERS = {"text": TextFormatter, "json": JsonFormatter}
+"""The formatter for each value of the `log_format` setting."""
 
 
-class Past(NamedTuple):
-    """An event that was logged."""
+class LoggedEvent(NamedTuple):
+    """A summary of a log record."""
 
     time: float
     level: int
@@ -71,58 +72,68 @@ class Past(NamedTuple):
     message: str
     values: Mapping[str, Any]
     error: str
-    """The type of the exception, if there was one. The exception itself would keep all that its
-    frames held."""
-    places: tuple[str, ...]
-    """Where it was raised, from the outside in."""
+    """The name of the exception type, if any. Retaining the exception itself would keep all objects
+    in its frames alive.
+    """
+    stack: tuple[str, ...]
+    """The frames of the traceback, outermost first."""
 
 
 class RecentEvents(logging.Handler):
-    """Keeps the latest events of the log, and not all of a long one."""
+    """A log handler that retains the most recent events, with long strings truncated."""
 
     def __init__(self) -> None:
         super().__init__()
         self.counts: Counter[str] = Counter()
-        """The events since the start, by their level."""
-        self._kept: deque[Past] = deque(maxlen=EVENTS_KEPT)
+        """The number of events since startup, by level."""
+        self._events: deque[LoggedEvent] = deque(maxlen=MAX_RECENT_EVENTS)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """An event was logged, in any thread. Where its words do not fit its values, by a mistake
-        in another library, nothing is raised.
+        """Store `record`. This may be called from any thread.
+
+        This does not raise if another library logs arguments that do not match its format string.
         """
         self.counts[record.levelname] += 1
         try:
             message, (event, values) = record.getMessage(), event_of(record)
-        except Exception:  # noqa: BLE001  # whatever `__str__` of a value raises
+        # An argument's `__str__` may raise any exception.
+        except Exception:  # noqa: BLE001
             message, event, values = str(record.msg), OTHER, {}
         kind, _, trace = record.exc_info or (None, None, None)
-        self._kept.append(
-            Past(
+        self._events.append(
+            LoggedEvent(
                 record.created,
                 record.levelno,
                 event,
-                short(message),
-                {key: short(each) for key, each in values.items()},
+                truncate(message),
+                {key: truncate(each) for key, each in values.items()},
                 "" if kind is None else kind.__name__,
-                tuple([place(frame, line) for frame, line in walk_tb(trace)][-PLACES:]),
+                tuple(
+                    [describe_frame(frame, line) for frame, line in walk_tb(trace)][
+                        -MAX_STACK_FRAMES:
+                    ]
+                ),
             )
         )
 
-    def since(self, moment: float, level: int = logging.INFO) -> list[Past]:
-        """Those after a moment of the system's clock, of this level or a higher one."""
-        return [past for past in list(self._kept) if past.time >= moment and past.level >= level]
+    def since(self, timestamp: float, level: int = logging.INFO) -> list[LoggedEvent]:
+        """Return the events at or after the Unix time `timestamp` that have at least `level`."""
+        return [
+            logged
+            for logged in list(self._events)
+            if logged.time >= timestamp and logged.level >= level
+        ]
 
 
 RECENT = RecentEvents()
-"""Those of this process: an agent has one log."""
+"""The recent events of this process. A process runs only one agent."""
 
 
-def short(value: Any) -> Any:
-    """A value, of which a long text is cut."""
-    return value[:LENGTH] if isinstance(value, str) else value
+def truncate(value: Any) -> Any:
+    return value[:MAX_STRING_LENGTH] if isinstance(value, str) else value
 
 
-def place(frame: FrameType, line: int) -> str:
-    """Where a frame is: the end of the file's path, which is the same on all machines."""
+def describe_frame(frame: FrameType, line: int) -> str:
+    """Return a frame's location, using only the end of the path so it is the same on all hosts."""
     code = frame.f_code
     return f"{'/'.join(Path(code.co_filename).parts[-3:])}:{line} {code.co_qualname}"

@@ -1,8 +1,8 @@
-"""The standard error of an agent. A thread writes it, so nothing else waits for whoever reads it.
+"""A non-blocking replacement for the agent's standard error.
 
-A pipe that nobody reads, and a terminal in which Ctrl-S was pressed, make a write wait. In the
-event loop that would stop the whole member at its next log line, and the others would declare it
-failed.
+A write to stderr blocks if it goes to a pipe that is not being read, or to a terminal that was
+paused with Ctrl-S. In the event loop, that would freeze the member at its next log line, and the
+other members would declare it failed. A background thread therefore does the writing.
 """
 
 from __future__ import annotations
@@ -13,44 +13,48 @@ import os
 import select
 import threading
 
-from coterie.agent.process.log_format import JsonFormat, TextFormat
+from coterie.agent.process.log_format import JsonFormatter, TextFormatter
 from coterie.node.log_events import log_event
 
-MISSING = "%d log lines are missing here: nobody read them"
+GAP_MESSAGE = "%d log lines were dropped because stderr was not writable"
 
-SIZE_MAX = 1_000_000
-"""Characters that wait to be written; what comes beyond them is counted and dropped."""
+MAX_QUEUED_CHARS = 1_000_000
+"""Maximum amount of queued text. Further lines are dropped and counted."""
 
 
 class LogStream(io.TextIOBase):
-    """A text stream on a file descriptor. `write` returns at once, from any thread."""
+    """A text stream on a file descriptor. `write` is thread-safe and never blocks."""
 
     def __init__(
-        self, descriptor: int, encoding: str = "utf-8", form: TextFormat | None = None
+        self, descriptor: int, encoding: str = "utf-8", formatter: TextFormatter | None = None
     ) -> None:
-        """`form` makes the line that tells of missing ones."""
+        """Start the writer thread. `formatter` formats the warning about dropped lines."""
         self._descriptor = descriptor
         self._encoding = encoding
-        self._form = form or TextFormat()
+        self._formatter = formatter or TextFormatter()
         self._changed = threading.Condition()
-        self._waiting: list[str] = []
+        self._queue: list[str] = []
         self._size = 0
         self._full = False
         self._dropped = 0
-        """Lines that came while the queue was full. They belong after those that wait."""
+        """The number of lines dropped while the queue was full. The gap follows the queued
+        lines.
+        """
         self._busy = False
-        self._missing = 0
-        """Lines that could not be written and were not reported yet. Only the thread uses it."""
-        threading.Thread(target=self._work, name="log", daemon=True).start()
+        self._unreported = 0
+        """The number of lost lines that have not been reported yet. Only the writer thread uses
+        it.
+        """
+        threading.Thread(target=self._run_writer, name="log", daemon=True).start()
 
     def write(self, text: str, /) -> int:
-        """Queue a text, or count its lines when the queue is full."""
+        """Queue `text`. If the queue is full, drop the text and count its lines."""
         with self._changed:
-            self._full = self._full or self._size + len(text) > SIZE_MAX
+            self._full = self._full or self._size + len(text) > MAX_QUEUED_CHARS
             if self._full:
                 self._dropped += text.count("\n")
             else:
-                self._waiting.append(text)
+                self._queue.append(text)
                 self._size += len(text)
             self._changed.notify_all()
         return len(text)
@@ -59,72 +63,76 @@ class LogStream(io.TextIOBase):
         return True
 
     def fileno(self) -> int:
-        """The descriptor that the thread writes to."""
         return self._descriptor
 
     def drain(self, seconds: float) -> bool:
-        """Wait until everything is written, for so many seconds at most; whether it is."""
+        """Wait up to `seconds` for all queued text to be written, and return whether it was."""
         with self._changed:
-            return self._changed.wait_for(lambda: not self._waiting and not self._busy, seconds)
+            return self._changed.wait_for(lambda: not self._queue and not self._busy, seconds)
 
-    def _work(self) -> None:
+    def _run_writer(self) -> None:
         while True:
             with self._changed:
                 self._busy = False
                 self._changed.notify_all()
-                self._changed.wait_for(lambda: self._waiting or self._full)
-                texts, dropped = self._waiting, self._dropped
-                self._waiting, self._size, self._dropped, self._full = [], 0, 0, False
+                self._changed.wait_for(lambda: self._queue or self._full)
+                texts, dropped = self._queue, self._dropped
+                self._queue, self._size, self._dropped, self._full = [], 0, 0, False
                 self._busy = True
             for text in texts:
-                if not (self._report() and self._write(text)):
-                    self._missing += text.count("\n")
-            self._missing += dropped
-            self._report()
+                if not (self._report_gap() and self._write(text)):
+                    self._unreported += text.count("\n")
+            self._unreported += dropped
+            self._report_gap()
 
-    def _report(self) -> bool:
-        """Write how many lines are missing here; False when that cannot be written either."""
-        if self._missing:
-            values = {"levelname": "WARNING", "msg": MISSING, "args": (self._missing,)}
+    def _report_gap(self) -> bool:
+        """Write a warning about lost lines, if there are any. Return False if that write fails
+        too.
+        """
+        if self._unreported:
+            values = {"levelname": "WARNING", "msg": GAP_MESSAGE, "args": (self._unreported,)}
             values |= log_event("log.gap", "count")
-            if not self._write(self._form.format(logging.makeLogRecord(values)) + "\n"):
+            if not self._write(self._formatter.format(logging.makeLogRecord(values)) + "\n"):
                 return False
-            self._missing = 0
+            self._unreported = 0
         return True
 
     def _write(self, text: str) -> bool:
-        """Write a text, however long that takes; False when it is refused (a full disk, a closed
-        terminal).
+        """Write `text`, blocking as long as necessary.
+
+        Return False if the write fails, for example because of a full disk or a closed terminal.
         """
         data = text.encode(self._encoding, "backslashreplace")
         while data:
             try:
                 data = data[os.write(self._descriptor, data) :]
-            except BlockingIOError:  # another process that shares the pipe made it non-blocking
+            except BlockingIOError:
+                # Another process that shares the pipe has made it non-blocking.
                 select.select([], [self._descriptor], [])
             except OSError:
                 return False
         return True
 
 
-class PrintedLines(io.TextIOBase):
-    """Stands for stderr where the log is JSON: what is printed there, past the log, becomes an
-    object for each line too.
+class JsonStderr(io.TextIOBase):
+    """Replaces `sys.stderr` when the log format is JSON.
+
+    Each line that is printed directly, bypassing `logging`, is wrapped in a JSON object too.
     """
 
-    def __init__(self, stream: LogStream, form: JsonFormat) -> None:
+    def __init__(self, stream: LogStream, formatter: JsonFormatter) -> None:
         self._stream = stream
-        self._form = form
-        self._begun = ""
+        self._formatter = formatter
+        self._partial_line = ""
         self._lock = threading.Lock()
 
     def write(self, text: str, /) -> int:
-        """Queue the lines that are complete."""
+        """Queue each complete line of `text`, and buffer the remainder."""
         with self._lock:
-            *lines, self._begun = (self._begun + text).split("\n")
+            *lines, self._partial_line = (self._partial_line + text).split("\n")
         for line in filter(str.strip, lines):
             values = {"levelname": "ERROR", "msg": "%s", "args": (line,)}
-            self._stream.write(self._form.format(logging.makeLogRecord(values)) + "\n")
+            self._stream.write(self._formatter.format(logging.makeLogRecord(values)) + "\n")
         return len(text)
 
     def writable(self) -> bool:

@@ -1,4 +1,4 @@
-"""Keeps an agent small and quick that has imported much."""
+"""Reduces the memory and garbage collection overhead of the agent's imports."""
 
 from __future__ import annotations
 
@@ -7,20 +7,23 @@ import gc
 from contextlib import suppress
 
 M_ARENA_MAX = -8
-"""The parameter of mallopt(3) for how many heaps the threads of a process have."""
+"""The mallopt(3) parameter that limits the number of malloc arenas."""
 
 
-def share_heap() -> None:
-    """Have all threads use one heap of glibc: in Python they take turns anyway, and what a thread
-    imports would take a megabyte more. To be called before there are threads.
+def use_single_malloc_arena() -> None:
+    """Make all threads share one glibc malloc arena. Call this before starting any thread.
+
+    The GIL serializes the threads anyway, and importing in a thread with its own arena would use an
+    extra megabyte.
     """
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
-def settle() -> None:
-    """Return to the system what imports have freed, and look for garbage no more in what they have
-    made: that slowed answers by some percent.
+def release_import_memory() -> None:
+    """Return freed memory to the operating system, and exclude existing objects from collection.
+
+    Scanning the long-lived objects that imports create slowed requests down by a few percent.
     """
     gc.collect()
     gc.freeze()

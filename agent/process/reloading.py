@@ -1,4 +1,4 @@
-"""The settings of an agent that runs, read again after SIGHUP: some apply at once."""
+"""Reloads the configuration of a running agent on SIGHUP."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import fields, replace
 
-from coterie.agent.command_handlers import Handlers, missing
+from coterie.agent.command_handlers import CommandHandlers, missing
 from coterie.node import internal_api as inner
 from coterie.node.config import Config
 from coterie.node.errors import ConfigError
@@ -15,7 +15,7 @@ from coterie.node.node import Node
 
 log = logging.getLogger("coterie")
 
-LIVE = frozenset(
+RELOADABLE_SETTINGS = frozenset(
     {
         "tags",
         "on_query",
@@ -29,71 +29,81 @@ LIVE = frozenset(
         "disk_limit",
     }
 )
-"""The settings that a running agent can change. The others are part of how it is reached, or of
-what it has agreed on with other members."""
+"""The settings that can change without a restart. The remaining settings determine how the agent is
+reached, or must agree with the other members.
+"""
 
 
-class Reloading:
-    """Compares the settings with those that the agent runs with."""
+class ConfigReloader:
+    """Compares the current configuration with the running one, and applies the differences."""
 
-    def __init__(self, config: Config, read: Callable[[], Config]) -> None:
-        """`read` returns the settings as they are now in the file, with the same options."""
+    def __init__(self, config: Config, read_config: Callable[[], Config]) -> None:
+        """Create a reloader. `read_config` rereads the file and reapplies the command-line
+        options.
+        """
         self._config = config
-        self._read = read
-        self._running: tuple[Node, Handlers] | None = None
+        self._read_config = read_config
+        self._running: tuple[Node, CommandHandlers] | None = None
 
-    def begin(self, node: Node, handlers: Handlers) -> None:
-        """The agent has started."""
+    def attach(self, node: Node, handlers: CommandHandlers) -> None:
+        """Enable reloading once the agent has started."""
         self._running = node, handlers
 
     def reload(self) -> None:
-        """Read the settings, apply what can be changed, and log what has changed. If something is
-        wrong with them, none is applied.
+        """Read the configuration, apply the reloadable settings, and log what changed.
+
+        If the new configuration is invalid, nothing is applied.
         """
         if self._running is None:
             log.warning(
-                "the settings are not read again while the agent starts",
+                "cannot reload the settings while the agent is starting",
                 extra=log_event("settings.refused"),
             )
             return
         try:
-            new = self._read()
+            new = self._read_config()
             names = [field.name for field in fields(Config)]
             changed = [n for n in names if getattr(new, n) != getattr(self._config, n)]
-            self._apply(new, {name for name in changed if name in LIVE})
+            self._apply(new, {name for name in changed if name in RELOADABLE_SETTINGS})
         except ConfigError as error:
             log.warning(
-                "the settings stay as they were: %s",
+                "cannot reload the settings: %s",
                 error,
                 extra=log_event("settings.refused", "mistake"),
             )
             return
-        known = {*LIVE, "secret"} if self._has_next_secret(new, changed) else LIVE
-        live = [name for name in changed if name in known]
+        reloadable = (
+            {*RELOADABLE_SETTINGS, "secret"}
+            if self._reload_secret(new, changed)
+            else RELOADABLE_SETTINGS
+        )
+        applied = [name for name in changed if name in reloadable]
         log.info(
-            "settings were read again; changed: %s",
-            ", ".join(live) or "nothing",
+            "reloaded the settings; changed: %s",
+            ", ".join(applied) or "nothing",
             extra=log_event("settings.read", "changed"),
         )
-        if waiting := [name for name in changed if name not in known]:
+        if needs_restart := [name for name in changed if name not in reloadable]:
             log.warning(
-                "a restart is needed for new settings: %s",
-                ", ".join(waiting),
+                "these settings require a restart: %s",
+                ", ".join(needs_restart),
                 extra=log_event("settings.waiting", "changed"),
             )
 
-    def _has_next_secret(self, new: Config, changed: list[str]) -> bool:
-        """Whether only the secret for the next start has changed, which `coterie keys list` shows.
-        The cluster's own secrets change by `coterie keys`.
+    def _reload_secret(self, new: Config, changed: list[str]) -> bool:
+        """Record a changed secret for the next start, and return whether there was such a change.
+
+        This only affects what `coterie keys list` shows. The secrets that the cluster uses are
+        rotated with `coterie keys`.
         """
         assert self._running is not None
-        has_one = bool(self._config.secret and new.secret)
-        if "secret" not in changed or "cluster" in changed or not has_one:
+        both_have_secret = bool(self._config.secret and new.secret)
+        if "secret" not in changed or "cluster" in changed or not both_have_secret:
             return False
-        if trouble := inner.change_next_secret(self._running[0], new.secret_bytes):
+        if problem := inner.change_next_secret(self._running[0], new.secret_bytes):
             log.warning(
-                "the secret in the settings has changed: %s",
-                trouble,
+                "the configured secret has changed: %s",
+                problem,
                 extra=log_event("secret.set", "reason"),
             )
         self._config = replace(self._config, secret=new.secret)
@@ -102,10 +112,11 @@ class Reloading:
     def _apply(self, new: Config, names: set[str]) -> None:
         assert self._running is not None
         node, handlers = self._running
-        # Programs may have changed or removed a service of the settings, which then applies again.
+        # Always reapply `services`, because an API client may have changed or removed a configured
+        # service.
         settings = {name: getattr(new, name) for name in names | {"services"}}
         inner.change_settings(node, settings)
         self._config = replace(self._config, **settings)
-        handlers.follow_settings()
+        handlers.apply_settings()
         for message in missing(new):
             log.warning("%s", message.text, extra=message.extra)

@@ -1,11 +1,11 @@
-"""The signals of an agent, from before its node starts to the end of the process.
+"""Signal handling for the agent, from before its node starts until the process exits.
 
-The first SIGTERM or SIGINT makes it leave, which is bounded to seconds; a second one ends the
-process at once. Without a handler, process 1 of a container would never get them, and Python would
-end with a traceback.
+The first SIGTERM or SIGINT starts a graceful leave, which takes a few seconds at most. A second
+signal exits immediately. The handlers are installed early because PID 1 in a container does not
+receive signals without a handler, and because Python's default for SIGINT prints a traceback.
 
-SIGHUP means that the terminal was closed, which makes the agent leave too; or, without a terminal
-and after `nohup`, that the settings are to be read again.
+SIGHUP has two meanings. If the agent's terminal was closed, the agent leaves. If the agent has no
+terminal or runs under `nohup`, it reloads its configuration.
 """
 
 from __future__ import annotations
@@ -21,108 +21,122 @@ from types import FrameType
 import trio
 
 TOGETHER = 0.2
-"""Seconds within which two signals count as one: a script that forwards Ctrl-C sends the second."""
+"""Two signals within this many seconds count as one. A wrapper script that forwards Ctrl-C delivers
+the same signal twice.
+"""
 
 ENDING = (signal.SIGTERM, signal.SIGINT)
 
 
 class Signals:
-    """What arrived so far. Signals that come before `next` is called are kept."""
+    """Receives the process's signals. A signal that arrives before `next` is called is not lost."""
 
-    def __init__(self, last_words: Callable[[str], None]) -> None:
-        """`last_words` gets the reason when the process is about to end at once."""
-        self._last_words = last_words
+    def __init__(self, on_forced_exit: Callable[[str], None]) -> None:
+        """Create the receiver. `on_forced_exit` is called with the reason before an immediate
+        exit.
+        """
+        self._on_forced_exit = on_forced_exit
         self._first: signal.Signals | None = None
-        self._since = 0.0
-        self._hangup = False
+        self._first_received_at = 0.0
+        self._hangup_pending = False
         self._wake: Callable[[], None] = lambda: None
         self.outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         """Whether the process was started with `nohup`."""
 
-    def take(self) -> None:
-        """Handle the signals of this process from now on, and those that were held back before."""
-        for number in (*ENDING, signal.SIGHUP):
-            signal.signal(number, self._receive)
+    def install(self) -> None:
+        """Install the signal handlers, and unblock the signals that were blocked during startup."""
+        for signum in (*ENDING, signal.SIGHUP):
+            signal.signal(signum, self._handle_signal)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (*ENDING, signal.SIGHUP))
 
-    def release(self, *, ended: bool) -> None:
-        """The agent has ended, and the process is about to. One that did its work ignores signals
-        until then, so that a late one does not turn its exit code into a failure.
+    def release(self, *, exited_cleanly: bool) -> None:
+        """Remove the signal handlers just before the process exits.
+
+        After a clean shutdown the signals are ignored, so a late signal cannot turn the exit code
+        into a failure.
         """
-        for number in (*ENDING, signal.SIGHUP):
-            signal.signal(number, signal.SIG_IGN if ended else signal.SIG_DFL)
+        for signum in (*ENDING, signal.SIGHUP):
+            signal.signal(signum, signal.SIG_IGN if exited_cleanly else signal.SIG_DFL)
 
     async def next(self) -> signal.Signals:
-        """The first SIGTERM or SIGINT, or a SIGHUP before that."""
-        news = trio.Event()
+        """Wait for a signal. Return the first SIGTERM or SIGINT if there was one, otherwise
+        SIGHUP.
+        """
+        received = trio.Event()
         token = trio.lowlevel.current_trio_token()
-        self._wake = lambda: token.run_sync_soon(news.set, idempotent=True)
+        self._wake = lambda: token.run_sync_soon(received.set, idempotent=True)
         try:
-            if self._first is None and not self._hangup:
-                await news.wait()
+            if self._first is None and not self._hangup_pending:
+                await received.wait()
         finally:
             self._wake = lambda: None
-        self._hangup = False
+        self._hangup_pending = False
         return self._first or signal.SIGHUP
 
-    def leave(self, number: signal.Signals) -> None:
-        """The agent leaves because of this signal: the next one ends the process."""
+    def begin_shutdown(self, signum: signal.Signals) -> None:
+        """Record that `signum` started the shutdown, so that the next signal forces an exit."""
         if self._first is None:
-            self._first, self._since = number, time.monotonic()
+            self._first, self._first_received_at = signum, time.monotonic()
 
-    def _receive(self, number: int, _frame: FrameType | None) -> None:
-        if number == signal.SIGHUP:
-            self._hangup = True
+    def _handle_signal(self, signum: int, _frame: FrameType | None) -> None:
+        if signum == signal.SIGHUP:
+            self._hangup_pending = True
         elif self._first is None:
-            self.leave(signal.Signals(number))
-        elif time.monotonic() - self._since > TOGETHER:
-            name = signal.Signals(number).name
-            self._last_words(f"{name} after {self._first.name}: ended without leaving the cluster")
-            os._exit(128 + number)
+            self.begin_shutdown(signal.Signals(signum))
+        elif time.monotonic() - self._first_received_at > TOGETHER:
+            name = signal.Signals(signum).name
+            self._on_forced_exit(
+                f"{name} after {self._first.name}: exiting without leaving the cluster"
+            )
+            os._exit(128 + signum)
         self._wake()
 
 
-SETTLE = 0.5
-"""Seconds that a terminal may take to close. Some shells first send SIGHUP, and then end."""
+TERMINAL_CLOSE_TIMEOUT_SECONDS = 0.5
+"""How long to wait for the terminal to close after SIGHUP. Some shells send SIGHUP before they
+exit.
+"""
 
 
 class Terminal:
-    """The controlling terminal of this process, and its standard streams, at the start. They tell
-    an agent that its terminal was closed.
+    """Detects that the terminal in which the agent was started has been closed.
 
-    An agent without a terminal, as a service has none, has nothing to lose here. Nor has one that
-    was started with `nohup`: it is meant to outlive its terminal.
+    This does not affect an agent without a terminal, such as a service. It also does not apply
+    under `nohup`, where the agent is meant to outlive its terminal.
     """
 
     def __init__(self) -> None:
-        self._controlling = has_controlling_terminal()
-        self._streams = lifelines()
+        self._had_terminal = has_controlling_terminal()
+        self._hangup_groups = hangup_groups()
 
     async def was_closed(self) -> bool:
-        """Whether a SIGHUP that has just arrived means that the terminal was closed."""
-        with trio.move_on_after(SETTLE if self._controlling else 0):
-            while has_controlling_terminal():  # noqa: ASYNC110  # the kernel sends no event for it
-                await trio.sleep(SETTLE / 10)
-        return self._controlling and not has_controlling_terminal()
+        """Return whether a SIGHUP that just arrived was caused by closing the terminal."""
+        with trio.move_on_after(TERMINAL_CLOSE_TIMEOUT_SECONDS if self._had_terminal else 0):
+            # The kernel has no notification for this, so poll.
+            while has_controlling_terminal():  # noqa: ASYNC110
+                await trio.sleep(TERMINAL_CLOSE_TIMEOUT_SECONDS / 10)
+        return self._had_terminal and not has_controlling_terminal()
 
-    async def closed(self) -> None:
-        """Return when the terminal was closed without a SIGHUP for this process: a standard stream
-        of this process is a terminal that was hung up, or all three led to a process that is gone.
+    async def wait_closed(self) -> None:
+        """Wait until the terminal closes, even if this process does not receive SIGHUP.
+
+        This returns when a standard stream is a terminal that hangs up, or when all three streams
+        are pipes whose other ends have been closed.
         """
         async with trio.open_nursery() as nursery:
 
             async def watch(descriptors: Sequence[int]) -> None:
                 for descriptor in descriptors:
-                    await hung_up(descriptor)
+                    await wait_for_hangup(descriptor)
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(trio.sleep_forever)
-            for descriptors in self._streams:
+            for descriptors in self._hangup_groups:
                 nursery.start_soon(watch, descriptors)
 
 
 def has_controlling_terminal() -> bool:
-    """Whether this process has a controlling terminal that is still open."""
+    """Return whether this process has a controlling terminal that is still open."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
     except OSError:
@@ -130,10 +144,12 @@ def has_controlling_terminal() -> bool:
     return True
 
 
-def lifelines() -> Sequence[Sequence[int]]:
-    """The groups of standard streams that tell, once all of a group are hung up, that nobody is
-    there any more. Each terminal is one. So are three pipes together, as a remote shell without a
-    terminal has them; a single pipe may only have lost the reader of the log.
+def hangup_groups() -> Sequence[Sequence[int]]:
+    """Return groups of file descriptors. The user is gone once all of any group have hung up.
+
+    Each terminal is a group by itself. Three pipes, which a remote shell without a terminal
+    provides, form one group, because a single closed pipe may only mean that the log reader has
+    exited.
     """
     if not hasattr(select, "epoll"):
         return []
@@ -142,13 +158,14 @@ def lifelines() -> Sequence[Sequence[int]]:
 
 
 def is_pipe(descriptor: int) -> bool:
-    """Whether another process has the other end of this descriptor."""
+    """Return whether `descriptor` is a pipe or a socket."""
     mode = os.fstat(descriptor).st_mode
     return stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode)
 
 
-async def hung_up(descriptor: int) -> None:
-    """Return when the other end of a terminal, pipe or socket is gone."""
-    with select.epoll() as news:
-        news.register(descriptor, 0)  # of no other events than errors and a hang-up
-        await trio.lowlevel.wait_readable(news.fileno())
+async def wait_for_hangup(descriptor: int) -> None:
+    """Wait until the other end of a terminal, pipe or socket is closed."""
+    with select.epoll() as poller:
+        # With an empty event mask, epoll reports only errors and hangups.
+        poller.register(descriptor, 0)
+        await trio.lowlevel.wait_readable(poller.fileno())

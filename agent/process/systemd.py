@@ -1,7 +1,7 @@
-"""What an agent tells the program that started it as a service: systemd, by its notify protocol.
+"""Reports the agent's state to systemd with the `sd_notify` protocol.
 
-It learns when the agent serves, so that `systemctl start` returns then and not before; that it is
-leaving; and every few seconds that it still works, so that one that hangs is started again.
+The agent reports when it is serving, so that `systemctl start` does not return earlier, and when it
+is leaving. It also sends periodic watchdog pings, so that systemd restarts a hung agent.
 """
 
 from __future__ import annotations
@@ -19,62 +19,64 @@ from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie")
 
-PINGS = 2
-"""Signs of life for each time after which systemd ends the agent, as its manual advises."""
+PINGS_PER_TIMEOUT = 2
+"""The number of pings per watchdog timeout, as recommended by the systemd manual."""
 
 
 class Supervisor:
-    """The socket of the service manager; without one, all of this does nothing."""
+    """Sends notifications to systemd. Every method does nothing if `NOTIFY_SOCKET` is not set."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
-        """The environment of a service names the socket, and the time to answer within."""
-        place = environ.get("NOTIFY_SOCKET", "")
-        self._place = "\0" + place[1:] if place.startswith("@") else place
+        """Read the socket address and the watchdog timeout from `environ`."""
+        address = environ.get("NOTIFY_SOCKET", "")
+        self._address = "\0" + address[1:] if address.startswith("@") else address
         self._status = ""
-        self.patience = _patience(environ) if self._place else None
-        """Seconds without a sign of life after which the agent is ended; None: nobody watches."""
+        self.patience = _watchdog_timeout(environ) if self._address else None
+        """Seconds without a ping after which systemd kills the agent, or None without a
+        watchdog.
+        """
         if self.patience is not None and sys.__stderr__ is not None:
-            # systemd ends it with SIGABRT: the log then shows where it hung
+            # systemd kills a hung agent with SIGABRT, and faulthandler then logs where it hung.
             faulthandler.enable(sys.__stderr__)
 
     def ready(self) -> None:
-        """The agent is a member and answers."""
-        self._tell("READY=1")
+        """Report that the agent has started and is serving requests."""
+        self._notify("READY=1")
 
     def stopping(self) -> None:
-        """The agent leaves the cluster."""
-        self._tell("STOPPING=1")
+        """Report that the agent is leaving the cluster."""
+        self._notify("STOPPING=1")
 
     def status(self, text: str) -> None:
-        """A sentence for `systemctl status`."""
+        """Set the status line that `systemctl status` shows."""
         if text != self._status:
             self._status = text
-            self._tell("STATUS=" + text.replace("\n", " "))
+            self._notify("STATUS=" + text.replace("\n", " "))
 
-    async def reassure(self) -> None:
-        """Tell again and again that the event loop goes round, if anybody waits for that."""
+    async def run_watchdog(self) -> None:
+        """Send watchdog pings for as long as the event loop runs, if the watchdog is enabled."""
         while self.patience is not None:
-            self._tell("WATCHDOG=1")
-            await trio.sleep(self.patience / PINGS)
+            self._notify("WATCHDOG=1")
+            await trio.sleep(self.patience / PINGS_PER_TIMEOUT)
 
-    def _tell(self, line: str) -> None:
-        if not self._place:
+    def _notify(self, line: str) -> None:
+        if not self._address:
             return
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as link:
-                link.settimeout(0)
-                link.sendto(line.encode(), self._place)
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+                sock.settimeout(0)
+                sock.sendto(line.encode(), self._address)
         except (OSError, ValueError) as error:
             log.warning(
-                "the service manager at NOTIFY_SOCKET was not told %s: %s",
+                "cannot send %s to the service manager at NOTIFY_SOCKET: %s",
                 line,
                 error,
                 extra=log_event("supervisor.unreached", "what", "reason"),
             )
 
 
-def _patience(environ: Mapping[str, str]) -> float | None:
-    """The time that `WatchdogSec=` sets, if it is meant for this process and not for its parent."""
+def _watchdog_timeout(environ: Mapping[str, str]) -> float | None:
+    """Return the `WatchdogSec=` timeout, or None if it is unset or meant for a parent process."""
     text = environ.get("WATCHDOG_USEC", "")
     if not text.isdecimal() or environ.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
         return None

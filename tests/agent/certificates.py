@@ -1,47 +1,49 @@
-"""Certificates for tests, made by `openssl` when they are needed."""
+"""Generates test certificates with `openssl`."""
 
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
 
-class Pair(NamedTuple):
-    """The files of a certificate and its key."""
+class CertFiles(NamedTuple):
+    """The paths of a certificate and its private key."""
 
     cert: Path
     key: Path
 
 
-def openssl(*words: object) -> None:
-    subprocess.run(["openssl", *map(str, words)], check=True, capture_output=True)
+def openssl(*arguments: object) -> None:
+    subprocess.run(["openssl", *map(str, arguments)], check=True, capture_output=True)
 
 
-def authority(folder: Path, name: str = "authority") -> Pair:
-    """An authority that signs certificates."""
-    pair = Pair(folder / f"{name}.pem", folder / f"{name}.key")
+def authority(directory: Path, name: str = "authority") -> CertFiles:
+    """Create a self-signed certificate authority in `directory`."""
+    files = CertFiles(directory / f"{name}.pem", directory / f"{name}.key")
     openssl(
         *"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2".split(),
         "-subj", f"/CN={name}", "-addext", "keyUsage=critical,keyCertSign,cRLSign",
-        "-keyout", pair.key, "-out", pair.cert,
+        "-keyout", files.key, "-out", files.cert,
     )  # fmt: skip
-    return pair
+    return files
 
 
-def signed(by: Pair, name: str, *, days: int = 2, host: str = "IP:127.0.0.1") -> Pair:
-    """A certificate for a host, or for a client. It has expired already when `days` is negative."""
-    folder = by.cert.parent
-    pair, request = Pair(folder / f"{name}.pem", folder / f"{name}.key"), folder / f"{name}.csr"
+def signed(issuer: CertFiles, name: str, *, days: int = 2, host: str = "IP:127.0.0.1") -> CertFiles:
+    """Create a server or client certificate. A negative `days` makes an expired certificate."""
+    directory = issuer.cert.parent
+    files, request = (
+        CertFiles(directory / f"{name}.pem", directory / f"{name}.key"),
+        directory / f"{name}.csr",
+    )
     openssl(
         *"req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes".split(),
         "-subj", f"/CN={name}", "-addext", f"subjectAltName={host}",
-        "-keyout", pair.key, "-out", request,
+        "-keyout", files.key, "-out", request,
     )  # fmt: skip
     identifiers = "subjectKeyIdentifier=hash\nauthorityKeyIdentifier=keyid\n"
-    (folder / "ext").write_text(
-        f"subjectAltName={host}\n{identifiers}"
-    )  # Python 3.13 asks for them
+    # Python 3.13 requires the key identifiers.
+    (directory / "ext").write_text(f"subjectAltName={host}\n{identifiers}")
     openssl(
-        *"x509 -req -CAcreateserial -days".split(), days, "-in", request, "-out", pair.cert,
-        "-CA", by.cert, "-CAkey", by.key, "-extfile", folder / "ext",
+        *"x509 -req -CAcreateserial -days".split(), days, "-in", request, "-out", files.cert,
+        "-CA", issuer.cert, "-CAkey", issuer.key, "-extfile", directory / "ext",
     )  # fmt: skip
-    return pair
+    return files

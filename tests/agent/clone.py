@@ -1,10 +1,10 @@
-"""An agent of a machine that was copied: each copy draws the same random numbers."""
+"""Runs an agent as if on a cloned VM: every instance draws the same random numbers."""
 
 import runpy
 from random import Random
 
 from coterie.node.system import Machine
 
-drawn = Random(1)
-Machine.entropy = lambda _, size: drawn.randbytes(size)
+rng = Random(1)
+Machine.entropy = lambda _, size: rng.randbytes(size)
 runpy.run_module("coterie.cli.child_agent", run_name="__main__")

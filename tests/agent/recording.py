@@ -1,4 +1,4 @@
-"""Agents whose datagrams go through a relay of the test, which records them."""
+"""Runs agents behind a UDP relay that records their datagrams."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from coterie.agent.client import Client
 from coterie.cli.demo.cluster import READY, started
 from tests.node.waiting import until
 
-LARGEST = 2**16
+MAX_DATAGRAM_BYTES = 2**16
 
-BEHIND = "127.0.0.2"
-"""Where the agents listen, with the ports that the relay has at 127.0.0.1."""
+AGENT_HOST = "127.0.0.2"
+"""The agents listen on this address, with the same ports that the relay uses on 127.0.0.1."""
 
 
 class Recorded(NamedTuple):
@@ -29,8 +29,9 @@ class Recorded(NamedTuple):
 
 
 class Relay(threading.Thread):
-    """Has a port for each agent, which the others take for its own. What comes in there goes to the
-    agent, from the port of its sender.
+    """A UDP proxy with one port per agent, which that agent advertises as its own address.
+
+    A datagram that arrives on an agent's port is forwarded to that agent from the sender's port.
     """
 
     def __init__(self, names: str) -> None:
@@ -40,42 +41,42 @@ class Relay(threading.Thread):
         for port in self.ports.values():
             port.bind(("127.0.0.1", 0))
         self.agents: dict[str, tuple[str, int]] = {}
-        """Where the agents listen."""
-        self._ends, self._end = os.pipe()
+        """The real address of each agent."""
+        self._stop_reader, self._stop_writer = os.pipe()
 
     def address(self, name: str) -> str:
-        """Where others reach an agent."""
+        """Return the advertised address of the agent `name`."""
         host, port = self.ports[name].getsockname()
         return f"{host}:{port}"
 
     def run(self) -> None:
-        """Pass on what arrives, until `close`."""
+        """Forward datagrams until `close` is called."""
         with selectors.DefaultSelector() as selector:
-            selector.register(self._ends, selectors.EVENT_READ)
+            selector.register(self._stop_reader, selectors.EVENT_READ)
             for name, port in self.ports.items():
                 selector.register(port, selectors.EVENT_READ, name)
             while True:
                 for key, _ in selector.select():
                     if key.data is None:
                         return
-                    self._pass_on(key.data)
+                    self._forward(key.data)
 
-    def _pass_on(self, receiver: str) -> None:
-        datagram, source = self.ports[receiver].recvfrom(LARGEST)
+    def _forward(self, receiver: str) -> None:
+        datagram, source = self.ports[receiver].recvfrom(MAX_DATAGRAM_BYTES)
         sender = next((name for name, at in self.agents.items() if at == source), None)
         if sender is not None:
             self.recorded.append(Recorded(sender, receiver, datagram))
             self.send(sender, receiver, datagram)
 
     def send(self, sender: str, receiver: str, datagram: bytes) -> None:
-        """Send something to an agent from the port of another one."""
+        """Send `datagram` to `receiver` so that it appears to come from `sender`."""
         if receiver in self.agents:
             self.ports[sender].sendto(datagram, self.agents[receiver])
 
     def close(self) -> None:
-        os.close(self._end)
+        os.close(self._stop_writer)
         self.join()
-        os.close(self._ends)
+        os.close(self._stop_reader)
         for port in self.ports.values():
             port.close()
 
@@ -83,26 +84,26 @@ class Relay(threading.Thread):
 class Member:
     """An agent behind the relay."""
 
-    def __init__(self, name: str, folder: Path, relay: Relay) -> None:
-        self.name, self.folder, self.relay = name, folder, relay
+    def __init__(self, name: str, directory: Path, relay: Relay) -> None:
+        self.name, self.directory, self.relay = name, directory, relay
         self.process: subprocess.Popen[bytes] | None = None
         self.client = Client()
-        self.log = folder / f"{name}.log"
+        self.log = directory / f"{name}.log"
 
     def start(self, *join: str) -> None:
-        shown = self.relay.address(self.name)
-        bound = shown.replace("127.0.0.1", BEHIND)
+        advertised = self.relay.address(self.name)
+        bound = advertised.replace("127.0.0.1", AGENT_HOST)
         options = ["--name", self.name, "--profile", "local", "--bind", bound]
-        options += ["--advertise", shown, "--http", "127.0.0.1:0"]
-        options += ["--secret-file", str(self.folder / "secret")]
+        options += ["--advertise", advertised, "--http", "127.0.0.1:0"]
+        options += ["--secret-file", str(self.directory / "secret")]
         options += ["--join", *map(self.relay.address, join)] if join else []
-        self.relay.agents[self.name] = BEHIND, int(bound.rpartition(":")[2])
+        self.relay.agents[self.name] = AGENT_HOST, int(bound.rpartition(":")[2])
         with self.log.open("wb") as log:
             self.process = started(log, *options)
         until(lambda: READY.search(self.log.read_text()))
-        found = READY.search(self.log.read_text())
-        assert found is not None
-        self.client = Client(found[2])
+        match = READY.search(self.log.read_text())
+        assert match is not None
+        self.client = Client(match[2])
 
     def stop(self) -> None:
         if self.process is not None:
@@ -118,13 +119,13 @@ class Member:
         return self.client.get("v1", "status")["statistics"]
 
     def dropped(self) -> int:
-        """The datagrams that it did not take."""
+        """Return the number of datagrams that the agent has dropped."""
         return sum(self.statistics()["dropped"].values())
 
-    def seen(self) -> dict[str, tuple[str, int]]:
-        """The state and the incarnation of each member."""
+    def member_table(self) -> dict[str, tuple[str, int]]:
+        """Return the state and incarnation of each member, as seen by this agent."""
         members = self.client.get("v1", "members")["members"]
         return {member["name"]: (member["state"], member["incarnation"]) for member in members}
 
     def states(self) -> dict[str, str]:
-        return {name: state for name, (state, _) in self.seen().items()}
+        return {name: state for name, (state, _) in self.member_table().items()}

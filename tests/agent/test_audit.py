@@ -1,4 +1,4 @@
-"""The audit log: its chain, its salts, and what requests leave in it."""
+"""Tests for the audit log: the hash chain, the salts, and the records that requests produce."""
 
 import gzip
 import json
@@ -18,10 +18,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from coterie.agent.access.tokens import Token
-from coterie.agent.auditing.hash_chain import ChainFile, encoded
+from coterie.agent.auditing.hash_chain import ChainFile, encode_record
 from coterie.agent.auditing.inspection import checked, latest
 from coterie.agent.auditing.log import Audit, audit_at
-from coterie.agent.http.requests import routing  # noqa: F401  # what `keys` means in a route
+
+# Importing this module registers the `keys` path converter.
+from coterie.agent.http.requests import routing  # noqa: F401
 from coterie.agent.http.requests.routing import TOKEN, USER, Routing
 from coterie.agent.server.auditing import Audited
 from coterie.node.errors import StartError
@@ -34,7 +36,7 @@ def path(tmp_path):
 
 
 @contextmanager
-def opened(path):
+def open_audit(path):
     audit = Audit(path)
     try:
         yield audit
@@ -42,23 +44,23 @@ def opened(path):
         audit.close()
 
 
-async def put(audit, name, key=None, do="put"):
-    await audit.record("token ops", "http", do, "map", name, key, result="200")
+async def put(audit, name, key=None, operation="put"):
+    await audit.record("token ops", "http", operation, "map", name, key, result="200")
 
 
 def lines(path):
     return path.read_bytes().splitlines(keepends=True)
 
 
-# The chain.
+# Hash chain
 
 STEPS = st.sampled_from(["write", "crash", "rename", "truncate"])
 
 
 @given(steps=st.lists(st.tuples(STEPS, st.integers(1, 60)), max_size=12))
-def test_all_records_are_there_in_order_whatever_happens_to_the_file(steps):
-    with tempfile.TemporaryDirectory() as folder, mock.patch("os.fsync"):
-        path, files, written = Path(folder, "log"), [], 0
+def test_chain_survives_crashes_and_rotation(steps):
+    with tempfile.TemporaryDirectory() as directory, mock.patch("os.fsync"):
+        path, files, written = Path(directory, "log"), [], 0
         log = ChainFile(path)
         try:
             for step, number in steps:
@@ -66,19 +68,20 @@ def test_all_records_are_there_in_order_whatever_happens_to_the_file(steps):
                     log.append([{"who": "ann\n"}] * number)
                     written += number
                 elif step == "crash":
-                    started = encoded({"who": "ann"}, log.last)[0][:number]
+                    partial_line = encode_record({"who": "ann"}, log.last)[0][:number]
                     with path.open("ab") as file:
                         file.write(b"" if path.read_bytes()[-1:] in (b"", b"\n") else b"\n")
-                        file.write(started)
+                        file.write(partial_line)
                     last = log.last
                     log.close()
                     log = ChainFile(path)
-                    log.go_on_after(last)
+                    log.resume_after(last)
                 else:
                     files.append(path.with_name(f"log.{len(files)}"))
                     if step == "rename":
                         path.rename(files[-1])
-                    else:  # as `copytruncate` does
+                    else:
+                        # Imitate logrotate's `copytruncate`.
                         files[-1].write_bytes(path.read_bytes())
                         os.truncate(path, 0)
                     path.touch()
@@ -90,9 +93,9 @@ def test_all_records_are_there_in_order_whatever_happens_to_the_file(steps):
 
 
 @given(data=st.data())
-def test_any_change_of_a_record_is_found(data):
-    with tempfile.TemporaryDirectory() as folder, mock.patch("os.fsync"):
-        path = Path(folder, "log")
+def test_any_tampering_with_a_record_is_detected(data):
+    with tempfile.TemporaryDirectory() as directory, mock.patch("os.fsync"):
+        path = Path(directory, "log")
         log = ChainFile(path)
         log.append([{"who": "ann", "do": "put"}] * 6)
         log.close()
@@ -115,8 +118,8 @@ def test_any_change_of_a_record_is_found(data):
         assert f"{path}, line " in found.broken
 
 
-def test_a_check_names_the_first_record_that_is_wrong(path, capsys):
-    with opened(path) as audit:
+def test_verify_reports_first_invalid_record(path, capsys):
+    with open_audit(path) as audit:
         for name in "abc":
             trio.run(put, audit, name)
     digest = checked([path]).hash
@@ -127,24 +130,24 @@ def test_a_check_names_the_first_record_that_is_wrong(path, capsys):
     good = path.read_bytes()
     path.write_bytes(good.replace(b"ops", b"eve", 2).replace(b"eve", b"ops", 1))
     assert run("audit", "verify", str(path)) == 1
-    assert f"{path}, line 2: record 2 was changed" in capsys.readouterr().out
+    assert f"{path}, line 2: record 2 was modified" in capsys.readouterr().out
     path.write_bytes(good)
     assert run("audit", "verify", str(path), "--expect", "0" * 64) == 1
-    packed = path.with_name("audit.log.1.gz")
-    packed.write_bytes(gzip.compress(good))
+    gzipped = path.with_name("audit.log.1.gz")
+    gzipped.write_bytes(gzip.compress(good))
     path.write_bytes(b"")
-    assert printed(capsys, "audit", "verify", str(packed), str(path)).startswith("records 1 to 3")
+    assert printed(capsys, "audit", "verify", str(gzipped), str(path)).startswith("records 1 to 3")
 
 
-def test_logs_are_checked_as_a_shell_names_them(path, capsys):
-    """It expands ``audit.log*`` to the latest log, older ones and the salts, in this order."""
-    with opened(path) as audit:
+def test_commands_accept_shell_glob_of_rotated_logs(path, capsys):
+    """A shell expands ``audit.log*`` to the newest log, then the older logs, then the salts."""
+    with open_audit(path) as audit:
         for older in ("audit.log.2.gz", "audit.log.1"):
             trio.run(put, audit, "carts")
             path.rename(path.with_name(older))
         trio.run(put, audit, "carts")
-        packed = path.with_name("audit.log.2.gz")
-        packed.write_bytes(gzip.compress(packed.read_bytes()))
+        gzipped = path.with_name("audit.log.2.gz")
+        gzipped.write_bytes(gzip.compress(gzipped.read_bytes()))
         files = sorted(map(str, path.parent.iterdir()))
         assert files[0] == str(path)
         assert f"{path}.salts-wal" in files
@@ -157,51 +160,51 @@ def test_logs_are_checked_as_a_shell_names_them(path, capsys):
         assert [json.loads(record)["n"] for record in records] == [1, 2, 3]
     path.unlink()
     path.with_name("audit.log.1").unlink()
-    assert checked([packed, Path(f"{path}.salts")]).broken.endswith("up to 3 are missing")
+    assert checked([gzipped, Path(f"{path}.salts")]).broken.endswith("up to 3 are missing")
 
 
-def test_a_cut_end_is_noticed_as_long_as_the_salts_are_there(path, caplog):
-    with opened(path) as audit:
+def test_truncation_is_detected_while_salt_database_exists(path, caplog):
+    with open_audit(path) as audit:
         for name in "abc":
             trio.run(put, audit, name)
     path.write_bytes(b"".join(lines(path)[:-1]))
     assert "the records up to 3 are missing" in checked([path]).broken
-    with opened(path) as audit:
+    with open_audit(path) as audit:
         trio.run(put, audit, "d")
-    assert "lacks its last 1 records" in caplog.text
+    assert "is missing its last 1 records" in caplog.text
     assert "record 4 follows record 2" in checked([path]).broken
     path.write_bytes(b"".join(lines(path)[:-2]))
     path.with_name("audit.log.salts").unlink()
     found = checked([path])
     assert found.broken == ""
-    assert "a cut end would not be noticed" in found.unknown[0]
+    assert "truncation of the log cannot be detected" in found.unknown[0]
 
 
-def test_a_chain_that_was_made_anew_has_another_hash_than_was_noted(path):
-    with opened(path) as audit:
+def test_rewritten_chain_does_not_match_checkpoint(path):
+    with open_audit(path) as audit:
         trio.run(put, audit, "a")
     path.unlink()
     log = ChainFile(path)
     log.append([{"who": "eve"}])
     log.close()
-    assert "another hash than the agent has noted" in checked([path]).broken
+    assert "differs from the agent's checkpoint" in checked([path]).broken
 
 
-# Names and keys.
+# Salted names and keys
 
 
-async def test_names_and_keys_are_found_until_they_are_erased(path):
-    with opened(path) as audit:
+async def test_names_and_keys_are_searchable_until_erased(path):
+    with open_audit(path) as audit:
         for name, key in (("carts", "ann"), ("carts", "bob"), ("users", "ann")):
             await put(audit, name, key)
-        await put(audit, "carts", do="delete")
+        await put(audit, "carts", operation="delete")
 
         def numbers(name, key=None):
             return [record["n"] for record in latest([path], name, key, 100)]
 
         assert (numbers("carts"), numbers("carts", "ann")) == ([1, 2, 4], [1, 4])
         await audit.forget("carts", "ann")
-        await put(audit, "carts", "ann", do="erase")
+        await put(audit, "carts", "ann", operation="erase")
         assert (numbers("carts", "ann"), numbers("carts", "bob")) == ([4], [2, 4])
         await audit.forget("carts")
         with pytest.raises(LookupError, match="'carts'"):
@@ -215,22 +218,22 @@ async def test_names_and_keys_are_found_until_they_are_erased(path):
         assert not any(text in file.read_bytes() for text in (b"carts", b"users", b"ann", b"bob"))
 
 
-async def test_equal_names_have_different_hashes_in_two_logs(tmp_path):
+async def test_same_name_has_different_hashes_in_different_logs(tmp_path):
     found = []
     for name in "ab":
-        with opened(tmp_path / name) as audit:
+        with open_audit(tmp_path / name) as audit:
             await put(audit, "carts", "carts")
         (line,) = lines(tmp_path / name)
         found += [json.loads(line)["name"], json.loads(line)["key"]]
     assert len(set(found)) == 4
 
 
-# Trouble.
+# Failures
 
 
 @contextmanager
 def full_disk(size):
-    """As if no file could have more bytes."""
+    """Simulate a full disk by limiting files to `size` bytes."""
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
     try:
@@ -239,27 +242,29 @@ def full_disk(size):
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
 
 
-async def test_a_full_disk_does_not_stop_the_agent_but_shows(path, caplog):
-    with opened(path) as audit:
+async def test_changes_missed_on_full_disk_are_counted_and_logged(path, caplog):
+    with open_audit(path) as audit:
         await put(audit, "a")
         with full_disk(path.stat().st_size + 100):
             for _ in range(3):
                 await put(audit, "a")
         assert audit.missed == 3
-        assert caplog.text.count("changes are missing in the audit log") == 1
+        assert caplog.text.count("cannot write to the audit log") == 1
         await put(audit, "a")
-    assert "lacks 3 changes" in caplog.text
+    assert "3 changes were not recorded" in caplog.text
     assert json.loads(lines(path)[-1])["missed"] == 3
     assert checked([path]).broken == ""
 
 
-async def test_changes_at_one_time_are_written_together(path, monkeypatch):
+async def test_concurrent_changes_are_batched(path, monkeypatch):
     batches = []
     append = ChainFile.append
     monkeypatch.setattr(
-        ChainFile, "append", lambda log, some: (batches.append(len(some)), append(log, some))
+        ChainFile,
+        "append",
+        lambda log, contents: (batches.append(len(contents)), append(log, contents)),
     )
-    with opened(path) as audit:
+    with open_audit(path) as audit:
         async with trio.open_nursery() as nursery:
             for number in range(50):
                 nursery.start_soon(put, audit, f"{number}")
@@ -268,18 +273,18 @@ async def test_changes_at_one_time_are_written_together(path, monkeypatch):
     assert checked([path]).last == 50
 
 
-def test_a_file_that_cannot_be_used_is_refused(path):
-    with opened(path), pytest.raises(StartError, match="another process writes it"):
+def test_unusable_log_file_raises_start_error(path):
+    with open_audit(path), pytest.raises(StartError, match="locked by another process"):
         Audit(path)
     path.write_text("name = 'web-1'\n")
-    with pytest.raises(StartError, match="something else than records"):
+    with pytest.raises(StartError, match="not an audit log"):
         audit_at(path)
     with pytest.raises(StartError, match="Not a directory"):
         audit_at(path / "audit.log")
     assert path.read_text() == "name = 'web-1'\n"
 
 
-# Requests.
+# Audited requests
 
 
 async def respond(request):
@@ -296,13 +301,13 @@ PATHS = """
 """.split()
 
 
-async def ask(path, audit, method, target, body=b"", **scope):
-    """The last record after a request."""
+async def record_request(path, audit, method, target, body=b"", **scope):
+    """Send a request through the audit middleware, and return the last record in the log."""
     routes = [
         Route(path, partial(respond), methods=["GET", "POST", "PUT", "DELETE"]) for path in PATHS
     ]
     app = Audited(Routing(routes), audit)
-    place, _, query = target.partition("?")
+    url_path, _, query = target.partition("?")
     sent = []
 
     async def receive():
@@ -312,7 +317,7 @@ async def ask(path, audit, method, target, body=b"", **scope):
         if message["type"] == "http.response.start":
             sent.append((message["status"], len(lines(path))))
 
-    request = {"type": "http", "method": method, "path": place, "query_string": query.encode()}
+    request = {"type": "http", "method": method, "path": url_path, "query_string": query.encode()}
     await app(request | {"headers": []} | scope, receive, send)
     return json.loads(lines(path)[-1])
 
@@ -332,9 +337,9 @@ async def ask(path, audit, method, target, body=b"", **scope):
         ("POST", "/v1/leave", "leave"),
     ],
 )
-async def test_a_request_for_a_change_is_noted(path, method, target, expected):
-    with opened(path) as audit:
-        record = await ask(path, audit, method, target)
+async def test_write_request_is_recorded(path, method, target, expected):
+    with open_audit(path) as audit:
+        record = await record_request(path, audit, method, target)
         parts = target.partition("?")[0].split("/")[3:]
         if parts and parts != ["join"]:
             assert latest([path], parts[0], None, 9) == [record]
@@ -344,19 +349,19 @@ async def test_a_request_for_a_change_is_noted(path, method, target, expected):
     assert ("key" in record) == (len(parts) > 1 and parts[1] != "reset")
 
 
-async def test_who_has_asked_is_noted(path):
+async def test_record_identifies_token_or_unix_user(path):
     token = Token("ops", "write", "", b"")
-    with opened(path) as audit:
+    with open_audit(path) as audit:
         leave = "POST", "/v1/leave"
-        assert (await ask(path, audit, *leave, **{TOKEN: token}))["who"] == "token ops"
-        root = await ask(path, audit, *leave, state={USER: 0})
+        assert (await record_request(path, audit, *leave, **{TOKEN: token}))["who"] == "token ops"
+        root = await record_request(path, audit, *leave, state={USER: 0})
         assert root["who"] == "user root"
-        nobody = await ask(path, audit, *leave, state={USER: 54321})
-        assert nobody["who"] == "user 54321"
+        unknown_user = await record_request(path, audit, *leave, state={USER: 54321})
+        assert unknown_user["who"] == "user 54321"
 
 
-async def test_the_names_of_an_erasure_are_in_its_body(path):
-    with opened(path) as audit:
+async def test_erase_record_takes_name_and_key_from_request_body(path):
+    with open_audit(path) as audit:
         await put(audit, "carts", "ann")
         for body in (
             b'{"name": "carts", "key": "ann"}',
@@ -364,37 +369,37 @@ async def test_the_names_of_an_erasure_are_in_its_body(path):
             b"[",
             b"[]",
         ):
-            assert (await ask(path, audit, "POST", "/v1/erase", body))["do"] == "erase"
+            assert (await record_request(path, audit, "POST", "/v1/erase", body))["do"] == "erase"
         assert [record["n"] for record in latest([path], "carts", "ann", 9)] == [1, 2, 3]
 
 
-async def test_reads_limits_and_unknown_paths_are_not_noted(path):
-    with opened(path) as audit:
+async def test_reads_rate_limits_and_unknown_paths_are_not_recorded(path):
+    with open_audit(path) as audit:
         await put(audit, "a")
         for method, target in (
             ("GET", "/v1/counters/visits"), ("POST", "/v1/limits/logins/ann"),
             ("POST", "/v1/nothing"), ("PUT", "/healthz"),
         ):  # fmt: skip
-            assert (await ask(path, audit, method, target))["n"] == 1
+            assert (await record_request(path, audit, method, target))["n"] == 1
 
 
-async def test_a_request_without_an_answer_is_noted(path):
+async def test_cancelled_request_is_recorded(path):
     began = trio.Event()
-    with opened(path) as audit:
+    with open_audit(path) as audit:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                partial(ask, path, audit, "POST", "/v1/counters/visits", began=began)
+                partial(record_request, path, audit, "POST", "/v1/counters/visits", began=began)
             )
             await began.wait()
             nursery.cancel_scope.cancel()
     assert json.loads(lines(path)[-1])["result"] == "no answer"
 
 
-# The command line.
+# Command line
 
 
-def test_records_are_shown_and_exported(path, capsys):
-    with opened(path) as audit:
+def test_show_and_export_print_records(path, capsys):
+    with open_audit(path) as audit:
         trio.run(put, audit, "carts", "ann")
         trio.run(put, audit, "users", "ann")
     shown = printed(capsys, "audit", "show", str(path), "--name", "carts", "--key", "ann")
@@ -408,13 +413,13 @@ def test_records_are_shown_and_exported(path, capsys):
     assert [row.split(",")[2] for row in table[1:]] == ["token ops"] * 2
 
 
-def test_files_that_are_no_logs_are_named(path, capsys):
-    packed = path.with_name("old.gz")
-    packed.write_bytes(gzip.compress(b"x" * 1000)[:-12])
-    assert "old.gz' cannot be unpacked" in failing(capsys, 1, "audit", "verify", str(packed))
+def test_verify_reports_corrupt_foreign_and_empty_files(path, capsys):
+    gzipped = path.with_name("old.gz")
+    gzipped.write_bytes(gzip.compress(b"x" * 1000)[:-12])
+    assert f"cannot decompress '{gzipped}'" in failing(capsys, 1, "audit", "verify", str(gzipped))
     path.write_text("name = 'web-1'\n")
     assert run("audit", "verify", str(path)) == 1
-    assert "line 1: there is something else than records" in capsys.readouterr().out
+    assert "line 1: the file is not an audit log" in capsys.readouterr().out
     path.write_text("")
     assert run("audit", "verify", str(path)) == 0
     assert "no records yet" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""The client, against small servers that behave in odd ways."""
+"""Tests for the HTTP client, using minimal servers that misbehave."""
 
 import socket
 import threading
@@ -10,22 +10,22 @@ import pytest
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
 
 
-def serve_once(listener: socket.socket, answer: bytes) -> threading.Thread:
-    """Answer one connection's one request with these bytes, and close it."""
+def serve_once(listener: socket.socket, response: bytes) -> threading.Thread:
+    """Accept one connection, send `response` to its first request, and close the connection."""
 
     def run() -> None:
         connection, _ = listener.accept()
         with connection:
             while b"\r\n\r\n" not in connection.recv(65536):
                 pass
-            connection.sendall(answer)
+            connection.sendall(response)
 
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
     return thread
 
 
-def answer(body: bytes, status: str = "200 OK") -> bytes:
+def http_response(body: bytes, status: str = "200 OK") -> bytes:
     head = f"HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n"
     return head.encode() + body
 
@@ -35,16 +35,19 @@ def url(listener: socket.socket) -> str:
 
 
 @pytest.mark.parametrize("body", [b"<html>", b"[]", b"", b"\xff"])
-def test_an_answer_that_is_no_object_is_no_agent(body: bytes) -> None:
+def test_non_object_response_raises_unreachable(body: bytes) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        thread = serve_once(listener, answer(body))
-        with Client(url(listener)) as client, pytest.raises(AgentUnreachableError, match="no cot"):
+        thread = serve_once(listener, http_response(body))
+        with (
+            Client(url(listener)) as client,
+            pytest.raises(AgentUnreachableError, match="not a coterie agent"),
+        ):
             client.get("v1", "status")
         thread.join()
 
 
-@pytest.mark.parametrize("garbage", [b"", b"SSH-2.0\r\n", answer(b"{}")[:20]])
-def test_an_answer_that_is_no_http_is_no_agent(garbage: bytes) -> None:
+@pytest.mark.parametrize("garbage", [b"", b"SSH-2.0\r\n", http_response(b"{}")[:20]])
+def test_non_http_response_raises_unreachable(garbage: bytes) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = serve_once(listener, garbage)
         with Client(url(listener)) as client:
@@ -52,14 +55,15 @@ def test_an_answer_that_is_no_http_is_no_agent(garbage: bytes) -> None:
                 client.get("v1", "status")
             assert "\n" not in str(caught.value)
             thread.join()
-            thread = serve_once(listener, answer(b'{"digest": "00"}'))
-            assert client.get("v1", "digest") == {"digest": "00"}  # one bad answer is forgotten
+            thread = serve_once(listener, http_response(b'{"digest": "00"}'))
+            # The client recovers after an invalid response.
+            assert client.get("v1", "digest") == {"digest": "00"}
         thread.join()
 
 
 @pytest.mark.parametrize("rest", [b"", b"5\r\ndat", b"5\r\ndata:\r\n"])
-def test_a_stream_that_breaks_off_is_no_end(rest: bytes) -> None:
-    """An agent that was killed is not one that left."""
+def test_truncated_stream_raises_instead_of_ending(rest: bytes) -> None:
+    """A client must be able to distinguish an agent that was killed from an agent that left."""
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     parts = [b": here\n\nda", b"ta: 1\n", b"\ndata: 2\n\n"]
     body = b"".join(b"%x\r\n%s\r\n" % (len(part), part) for part in parts)
@@ -70,15 +74,15 @@ def test_a_stream_that_breaks_off_is_no_end(rest: bytes) -> None:
         thread = serve_once(listener, head + body + rest)
         stream = client.stream("v1", "events")
         assert list[object](islice(stream, 2)) == [1, 2]
-        with pytest.raises(AgentUnreachableError, match="broke off"):
+        with pytest.raises(AgentUnreachableError, match="cut off"):
             next(stream)
         thread.join()
 
 
-def test_a_problem_is_an_error_with_its_detail() -> None:
+def test_error_response_raises_with_status_and_detail() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         body = b'{"title": "Conflict", "status": 409, "detail": "has another type"}'
-        thread = serve_once(listener, answer(body, "409 Conflict"))
+        thread = serve_once(listener, http_response(body, "409 Conflict"))
         with Client(url(listener)) as client, pytest.raises(AgentProblemError) as caught:
             client.get("v1", "counters", "x")
         assert caught.value.status == 409
@@ -86,7 +90,7 @@ def test_a_problem_is_an_error_with_its_detail() -> None:
         thread.join()
 
 
-def test_an_answer_without_content_is_an_empty_object() -> None:
+def test_no_content_response_returns_empty_dict() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = serve_once(listener, b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
         with Client(url(listener)) as client:
@@ -95,20 +99,20 @@ def test_an_answer_without_content_is_an_empty_object() -> None:
         thread.join()
 
 
-def test_a_connection_that_was_closed_is_opened_anew() -> None:
+def test_client_reconnects_after_server_closes_connection() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, Client(url(listener)) as client:
         for number in 1, 2:
-            thread = serve_once(listener, answer(b'{"value": %d}' % number))
+            thread = serve_once(listener, http_response(b'{"value": %d}' % number))
             assert client.get("v1", "counters", "x") == {"value": number}
             thread.join()
 
 
-def test_an_agent_behind_a_unix_socket(tmp_path: Path) -> None:
+def test_client_connects_over_unix_socket(tmp_path: Path) -> None:
     path = str(tmp_path / "agent.sock")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen()
-        thread = serve_once(listener, answer(b'{"digest": "00"}'))
+        thread = serve_once(listener, http_response(b'{"digest": "00"}'))
         with Client(f"unix:{path}") as client:
             assert client.get("v1", "digest") == {"digest": "00"}
         thread.join()
@@ -118,12 +122,12 @@ def test_an_agent_behind_a_unix_socket(tmp_path: Path) -> None:
     "agent",
     ["", "127.0.0.1:7848", "ftp://127.0.0.1", "http://", "https://", "http://a/b", "http://a:b"],
 )
-def test_what_is_no_address_of_an_agent(agent: str) -> None:
+def test_invalid_address_is_rejected(agent: str) -> None:
     with pytest.raises(ValueError, match=r".+"):
         Client(agent)
 
 
-def test_an_agent_that_is_not_there_is_named_with_its_port():
-    for given in ("http://127.0.0.1", "http://127.0.0.1/", "http://127.0.0.1:7848"):
-        unreachable = str(Client(given)._unreachable(ConnectionRefusedError()))
+def test_unreachable_error_includes_default_port():
+    for address in ("http://127.0.0.1", "http://127.0.0.1/", "http://127.0.0.1:7848"):
+        unreachable = str(Client(address)._unreachable_error(ConnectionRefusedError()))
         assert unreachable.startswith("cannot reach http://127.0.0.1:7848 ")

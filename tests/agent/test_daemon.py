@@ -1,4 +1,6 @@
-"""Real agent processes on loopback: they meet, lose one, shut strangers out, and say farewell."""
+"""End-to-end tests with real agent processes on loopback: joining, replication, failure,
+leaving.
+"""
 
 import json
 import os
@@ -22,7 +24,7 @@ Launch = Callable[..., list[Agent]]
 
 @pytest.fixture
 def launch() -> Iterator[Launch]:
-    """Start agents with a secret of their own, the first alone and the others through it."""
+    """Yield a function that starts a cluster with a new secret. Agents join via the first agent."""
     with ExitStack() as stack:
 
         def start(*names: str, join: Sequence[str] = ()) -> list[Agent]:
@@ -58,13 +60,13 @@ def three() -> Iterator[list[Agent]]:
 
 
 def dropped(agent: Agent) -> int:
-    """How many datagrams an agent has ignored."""
+    """Return the number of datagrams that `agent` has dropped."""
     view = agent.view()
     return 0 if view is None else sum(view.statistics["dropped"].values())
 
 
 def states(agent: Agent) -> dict[str, str]:
-    """What an agent sees; nothing while it cannot be asked."""
+    """Return the member states that `agent` sees, or an empty dict if it is unreachable."""
     view = agent.view()
     return {} if view is None else dict(view.states)
 
@@ -74,12 +76,12 @@ def digest(agent: Agent) -> str:
 
 
 def all_alive(agents: Sequence[Agent]) -> Callable[[], bool]:
-    wanted = {agent.name: "alive" for agent in agents}
-    return lambda: all(states(agent) == wanted for agent in agents)
+    expected = {agent.name: "alive" for agent in agents}
+    return lambda: all(states(agent) == expected for agent in agents)
 
 
 @pytest.mark.slow
-def test_what_is_written_at_one_agent_is_read_at_the_others(three: list[Agent]) -> None:
+def test_writes_replicate_to_all_agents(three: list[Agent]) -> None:
     agents = three
     for index, agent in enumerate(agents, 1):
         agent.client.request("POST", "v1", "counters", "n", body=f'{{"increment": {index}}}')
@@ -94,7 +96,7 @@ def test_what_is_written_at_one_agent_is_read_at_the_others(three: list[Agent]) 
 
 
 @pytest.mark.slow
-def test_an_acknowledged_write_is_held_by_all_when_it_is_answered(three: list[Agent]) -> None:
+def test_write_with_acks_all_is_on_every_agent_when_it_returns(three: list[Agent]) -> None:
     query = {"acks": "all", "timeout": "20s"}
     three[0].client.request("PUT", "v1", "sets", "acknowledged", "alice", query=query)
     for agent in three:
@@ -102,45 +104,44 @@ def test_an_acknowledged_write_is_held_by_all_when_it_is_answered(three: list[Ag
 
 
 @pytest.mark.slow
-def test_an_agent_with_another_secret_never_becomes_a_member_and_changes_nothing(
-    three: list[Agent], launch: Launch
-) -> None:
+def test_agent_with_wrong_secret_cannot_join_or_write(three: list[Agent], launch: Launch) -> None:
     agents = three
     agents[0].client.request("PUT", "v1", "sets", "ours", "alice")
     until(lambda: len({digest(agent) for agent in agents}) == 1)
     before = digest(agents[0])
-    (stranger,) = launch("stranger", join=[agent.gossip for agent in agents])
-    stranger.client.request("PUT", "v1", "sets", "online", "mallory")
+    (outsider,) = launch("stranger", join=[agent.gossip for agent in agents])
+    outsider.client.request("PUT", "v1", "sets", "online", "mallory")
 
-    # That it was heard and refused, several times, is what makes its absence mean something.
+    # Wait until several join requests have been rejected. Otherwise the outsider's absence would
+    # prove nothing.
     until(lambda: all(dropped(agent) >= 3 for agent in agents))
     for agent in agents:
         assert states(agent) == {"a": "alive", "b": "alive", "c": "alive"}
         assert digest(agent) == before
-    assert states(stranger) == {"stranger": "alive"}
-    assert stranger.client.get("v1", "sets", "online")["value"] == ["mallory"]
+    assert states(outsider) == {"stranger": "alive"}
+    assert outsider.client.get("v1", "sets", "online")["value"] == ["mallory"]
     with pytest.raises(AgentProblemError, match="cannot read what this member sends"):
-        stranger.client.get("readyz")
+        outsider.client.get("readyz")
 
 
 @pytest.mark.slow
-def test_garbage_is_counted_and_changes_nothing(three: list[Agent]) -> None:
+def test_invalid_datagrams_are_counted_and_ignored(three: list[Agent]) -> None:
     agents = three
     before, counted = digest(agents[0]), dropped(agents[0])
     noise = random.Random(7)
     garbage = [b"", b"\x00", *(noise.randbytes(2**size) for size in range(1, 16))]
     host, port = agents[0].gossip.split(":")
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as outsider:
         for datagram in garbage:
-            stranger.sendto(datagram, (host, int(port)))
+            outsider.sendto(datagram, (host, int(port)))
     until(lambda: dropped(agents[0]) == counted + len(garbage))
     assert digest(agents[0]) == before
     assert states(agents[0]) == {"a": "alive", "b": "alive", "c": "alive"}
 
 
 @pytest.mark.slow
-def test_a_killed_agent_is_seen_failed_by_the_others(three: list[Agent]) -> None:
-    # The last test with these agents.
+def test_killed_agent_is_declared_failed(three: list[Agent]) -> None:
+    # This must be the last test that uses the shared cluster.
     victim, *others = three
     victim.kill()
     seen = {"a": "failed", "b": "alive", "c": "alive"}
@@ -148,21 +149,20 @@ def test_a_killed_agent_is_seen_failed_by_the_others(three: list[Agent]) -> None
 
 
 @pytest.mark.slow
-def test_an_agent_that_is_told_to_end_leaves_and_ends_with_0(launch: Launch) -> None:
-    """By either signal, or over HTTP."""
+def test_signal_or_http_leave_exits_gracefully_with_status_0(launch: Launch) -> None:
     agents = launch("a", "b", "c", "d")
     until(all_alive(agents))
-    first, *told = agents
-    for agent, number in zip(told, (signal.SIGTERM, signal.SIGINT), strict=False):
+    first, *leaving = agents
+    for agent, number in zip(leaving, (signal.SIGTERM, signal.SIGINT), strict=False):
         assert agent.pid is not None
         os.kill(agent.pid, number)
-    assert told[2].client.request("POST", "v1", "leave")["name"] == "d"
+    assert leaving[2].client.request("POST", "v1", "leave")["name"] == "d"
     until(lambda: states(first) == {"a": "alive", "b": "left", "c": "left", "d": "left"})
-    until(lambda: None not in [agent.exit_code() for agent in told])
-    assert [agent.exit_code() for agent in told] == [0, 0, 0]
+    until(lambda: None not in [agent.exit_code() for agent in leaving])
+    assert [agent.exit_code() for agent in leaving] == [0, 0, 0]
 
 
-HELD_BACK = """
+BLOCKED_IMPORT_PROGRAM = """
 import sys
 from coterie.cli.command import main
 
@@ -177,12 +177,13 @@ sys.exit(main(["agent", "--dev", "--http", "127.0.0.1:0"]))
 
 
 @pytest.mark.slow
-def test_an_agent_is_a_member_before_it_has_imported_its_server():
+def test_node_starts_before_http_server_is_imported():
     pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    with subprocess.Popen([sys.executable, "-P", "-c", HELD_BACK], **pipes) as agent:
+    with subprocess.Popen([sys.executable, "-P", "-c", BLOCKED_IMPORT_PROGRAM], **pipes) as agent:
         try:
             assert any("ready: " in line for line in agent.stderr)
-            agent.stdin.close()  # what is read there returns, and the import goes on
+            # Closing stdin unblocks the import.
+            agent.stdin.close()
             agent.terminate()
             assert "left" in agent.stderr.read()
             assert agent.wait(20) == 0
@@ -191,7 +192,7 @@ def test_an_agent_is_a_member_before_it_has_imported_its_server():
 
 
 @pytest.mark.slow
-def test_agents_without_a_name_say_the_one_that_they_have() -> None:
+def test_automatically_named_agents_log_their_final_names() -> None:
     command = [sys.executable, "-P", "-m", "coterie", "agent", "--profile", "local"]
     command += ["--bind", "127.0.0.1:0", "--http", "127.0.0.1:0"]
     environment = {k: v for k, v in os.environ.items() if not k.startswith("COTERIE_")}
@@ -203,21 +204,21 @@ def test_agents_without_a_name_say_the_one_that_they_have() -> None:
             stack.callback(agent.terminate)
             assert agent.stderr is not None
             ready = next(line for line in agent.stderr if "ready: " in line)
-            said = dict(part.split("=", 1) for part in ready.split() if "=" in part)
-            names.append(said["name"])
-            with Client(said["http"]) as client:
-                assert client.get("v1", "status")["name"] == said["name"]
-            join = ["--join", said["gossip"]]
+            fields = dict(part.split("=", 1) for part in ready.split() if "=" in part)
+            names.append(fields["name"])
+            with Client(fields["http"]) as client:
+                assert client.get("v1", "status")["name"] == fields["name"]
+            join = ["--join", fields["gossip"]]
     host = socket.gethostname()
     assert names == [host, f"{host}-2"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("number", "said", "code"), [(signal.SIGTERM, "has left", 0), (signal.SIGKILL, "broke off", 3)]
+    ("number", "message", "code"), [(signal.SIGTERM, "has left", 0), (signal.SIGKILL, "cut off", 3)]
 )
-def test_who_watches_an_agent_can_tell_its_leave_from_its_crash(
-    launch: Launch, number: int, said: str, code: int
+def test_monitor_distinguishes_leave_from_crash(
+    launch: Launch, number: int, message: str, code: int
 ) -> None:
     (agent,) = launch("a")
     command = [sys.executable, "-u", "-m", "coterie", "monitor", "--agent", agent.http]
@@ -229,12 +230,12 @@ def test_who_watches_an_agent_can_tell_its_leave_from_its_crash(
             agent.client.request("POST", "v1", "broadcast", body=body)
         assert agent.pid is not None
         os.kill(agent.pid, number)
-        assert said in watch.communicate(timeout=60)[1]
+        assert message in watch.communicate(timeout=60)[1]
         assert watch.returncode == code
 
 
 @pytest.mark.slow
-def test_a_restarted_agent_is_alive_again_with_its_data(launch: Launch) -> None:
+def test_restarted_agent_rejoins_with_its_data(launch: Launch) -> None:
     agents = launch("a", "b")
     until(all_alive(agents))
     agents[1].client.request("PUT", "v1", "sets", "online", "alice")
@@ -249,7 +250,7 @@ def test_a_restarted_agent_is_alive_again_with_its_data(launch: Launch) -> None:
 
 
 @pytest.mark.slow
-def test_two_agents_that_know_nothing_of_each_other_are_joined(launch: Launch) -> None:
+def test_join_request_connects_two_separate_agents(launch: Launch) -> None:
     (one,) = launch("a")
     cluster = Cluster(["b"])
     try:
@@ -266,8 +267,8 @@ def test_two_agents_that_know_nothing_of_each_other_are_joined(launch: Launch) -
 
 
 @pytest.mark.slow
-def test_a_log_in_json_has_an_object_in_each_line_to_the_last() -> None:
-    """Also when a port is taken: the agent prints why, and ends."""
+def test_every_line_of_json_log_is_an_object() -> None:
+    """This includes the error that the agent prints before it exits because its port is in use."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         command = [sys.executable, "-P", "-m", "coterie", "agent", "--dev", "--log-format", "json"]

@@ -1,4 +1,6 @@
-"""What a member can do to others, and whoever takes its machine: beside real agents."""
+"""Tests against real agents of what a malicious member, or an attacker who steals a host, can
+do.
+"""
 
 import subprocess
 import sys
@@ -29,84 +31,88 @@ pytestmark = pytest.mark.slow
 CLONE = Path(__file__).with_name("clone.py")
 
 
-async def holds(condition):
+async def wait_until(condition):
     await trio.to_thread.run_sync(until, condition)
 
 
-async def met(node, agents):
-    """Return when this program's member and all agents list each other, and talk in pairs."""
+async def wait_for_sessions(node, agents):
+    """Wait until `node` knows all `agents` and has established a session with each."""
     peer = node._driver.peer
-    await holds(lambda: len(peer.members()) > len(agents.running))
-    await holds(lambda: all(p.answered for p in [*peer._channel.pairs._pairs.values()]))
+    await wait_until(lambda: len(peer.members()) > len(agents.running))
+    await wait_until(lambda: all(p.answered for p in [*peer._channel.pairs._pairs.values()]))
 
 
-def member_of(agents):
+def joining_node(agents):
     join = [str(agent.address) for agent in agents.running]
     return Node(Config(name="thief", bind="127.0.0.1:0", secret=agents.secret, join=join))
 
 
-async def test_a_member_cannot_speak_as_another_one():
+async def test_member_cannot_impersonate_another_member():
     with Agents(2) as agents:
         victim, other = agents.running
-        async with member_of(agents) as thief:
-            await met(thief, agents)
+        async with joining_node(agents) as thief:
+            await wait_for_sessions(thief, agents)
             peer = thief._driver.peer
             record = peer._membership.get(other.name)
             peer._outbox._sender = (
                 peer._membership.me.epoch,
                 encode_sender(other.name, record.epoch),
             )
-            gone = Claims((record._replace(state=State.LEFT),), ())
-            forged = [said(peer, victim.name, gone) for _ in range(10)]
+            left_claim = Claims((record._replace(state=State.LEFT),), ())
+            forged = [said(peer, victim.name, left_claim) for _ in range(10)]
             peer._outbox._sender = -1, b""
             for datagram in forged:
                 thief._driver.sock.sendto(datagram, victim.address)
             with victim.client() as client:
 
-                def refused():
+                def all_dropped():
                     counts = client.get("v1", "status")["statistics"]["dropped"]
                     return counts.get("not introduced") == len(forged)
 
-                await holds(refused)
+                await wait_until(all_dropped)
                 members = client.get("v1", "members")["members"]
                 assert {member["state"] for member in members} == {"alive"}
 
 
-async def test_who_takes_a_machine_reads_nothing_from_before_its_last_two_keys(monkeypatch):
+async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations(monkeypatch):
     with Agents(1) as agents:
-        async with member_of(agents) as stolen:
-            await met(stolen, agents)
+        async with joining_node(agents) as stolen:
+            await wait_for_sessions(stolen, agents)
             peer, recorded = stolen._driver.peer, []
             receive, pairs = peer.receive, peer._channel.pairs
 
-            def record(datagram, *rest, **named):
+            def record(datagram, *rest, **kwargs):
                 recorded.append(datagram)
-                receive(datagram, *rest, **named)
+                receive(datagram, *rest, **kwargs)
 
             monkeypatch.setattr(peer, "receive", record)
-            ends = []
+            key_boundaries = []
             for _ in range(3):
                 enough = len(recorded) + 6
-                await holds(lambda enough=enough: len(recorded) >= enough)
-                ends.append(len(recorded))
-                if len(ends) < 3:
+                await wait_until(lambda enough=enough: len(recorded) >= enough)
+                key_boundaries.append(len(recorded))
+                if len(key_boundaries) < 3:
                     peer._key_rotation._keep_key_until = 0
                     stolen._do(peer._key_rotation.rotate, clock())
             others = {pair.other for pair in pairs._pairs.values()}
             keys = [Pair(*one, theirs) for one in pairs._privates for theirs in others]
             keys += pairs._pairs.values()
-            assert not any(opened(datagram, keys) for datagram in recorded[: ends[0]])
-            assert all(opened(datagram, keys) for datagram in recorded[ends[1] + 2 :])
+            assert not any(
+                can_decrypt(datagram, keys) for datagram in recorded[: key_boundaries[0]]
+            )
+            assert all(
+                can_decrypt(datagram, keys) for datagram in recorded[key_boundaries[1] + 2 :]
+            )
 
 
-def opened(datagram, pairs):
-    """Whether somebody who has these keys can read a datagram."""
+def can_decrypt(datagram, pairs):
+    """Return whether any of the sessions in `pairs` can decrypt `datagram`."""
     form, nonce = datagram[:1], nonce_of(datagram)
-    sealed = datagram[HEAD_BYTES + INTRODUCED_BYTES * (form == INTRODUCTION) :]
-    return any(Cipher().open(sealed, form, nonce, pair.their_key) for pair in pairs)
+    ciphertext = datagram[HEAD_BYTES + INTRODUCED_BYTES * (form == INTRODUCTION) :]
+    return any(Cipher().open(ciphertext, form, nonce, pair.their_key) for pair in pairs)
 
 
-def test_two_copies_of_a_machine_seal_no_two_texts_with_one_nonce(tmp_path, monkeypatch):
+def test_cloned_hosts_never_reuse_a_nonce_for_different_plaintexts(tmp_path, monkeypatch):
     relay = Relay("ab")
     relay.start()
     (tmp_path / "secret").write_text(new_secret())
@@ -116,7 +122,7 @@ def test_two_copies_of_a_machine_seal_no_two_texts_with_one_nonce(tmp_path, monk
         a.start()
         sent = []
         monkeypatch.setattr(recording, "started", started_anew)
-        monkeypatch.setattr(demo.subprocess, "Popen", Copied)
+        monkeypatch.setattr(demo.subprocess, "Popen", ClonedAgentProcess)
         for _ in range(2):
             before = len(relay.recorded)
             b.start("a")
@@ -129,16 +135,16 @@ def test_two_copies_of_a_machine_seal_no_two_texts_with_one_nonce(tmp_path, monk
         b.stop()
         relay.close()
     hints = [{nonce_of(d)[:HINT_BYTES] for d in each if d[:1] != CALL} for each in sent]
-    assert hints[0] & hints[1], "they are copies: both seal with one key"
-    texts = defaultdict(set)
+    assert hints[0] & hints[1], "the clones should encrypt with the same key"
+    ciphertexts = defaultdict(set)
     for datagram in chain(*sent):
-        texts[nonce_of(datagram)].add(datagram)
-    assert max(map(len, texts.values())) == 1
+        ciphertexts[nonce_of(datagram)].add(datagram)
+    assert max(map(len, ciphertexts.values())) == 1
 
 
-class Copied(subprocess.Popen):
-    """Starts an agent as a copy."""
+class ClonedAgentProcess(subprocess.Popen):
+    """Starts an agent through `clone.py`, which makes its random numbers repeat."""
 
-    def __init__(self, words, **options):
-        assert words[:4] == [sys.executable, "-P", "-m", "coterie.cli.child_agent"]
-        super().__init__([sys.executable, "-P", str(CLONE), *words[4:]], **options)
+    def __init__(self, command, **options):
+        assert command[:4] == [sys.executable, "-P", "-m", "coterie.cli.child_agent"]
+        super().__init__([sys.executable, "-P", str(CLONE), *command[4:]], **options)

@@ -1,4 +1,4 @@
-"""Secrets that change while agents run, and agents that are thrown out: by command and HTTP."""
+"""Tests for rotating secrets and expelling members in a running cluster, via the CLI and HTTP."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Run = Callable[..., tuple[int, str, str]]
 
 
 @pytest.fixture(scope="module")
-def started() -> Iterator[list[Agent]]:
+def cluster_agents() -> Iterator[list[Agent]]:
     cluster = Cluster("abc")
     first, *others = cluster.agents
     try:
@@ -42,30 +42,30 @@ def started() -> Iterator[list[Agent]]:
 
 
 @pytest.fixture
-def agents(started: list[Agent]) -> list[Agent]:
-    """Three agents with one new secret, which all have in their settings."""
-    first, settings = started[0], started[0].directory / "secret"
-    former = keys(first)
-    saved(settings)
-    first.client.request("POST", "v1", "keys", body=json.dumps({"secret": settings.read_text()}))
-    for agent in started:
-        hang_up(agent)
+def agents(cluster_agents: list[Agent]) -> list[Agent]:
+    """Return the three agents after rotating to a new secret that all of them have configured."""
+    first, secret_file = cluster_agents[0], cluster_agents[0].directory / "secret"
+    previous = keys(first)
+    write_new_secret(secret_file)
+    first.client.request("POST", "v1", "keys", body=json.dumps({"secret": secret_file.read_text()}))
+    for agent in cluster_agents:
+        send_sighup(agent)
     until(lambda: keys(first)[-1]["settings"] == ["a", "b", "c"])
-    for key in former:
+    for key in previous:
         first.client.request("DELETE", "v1", "keys", key["id"])
-    return started
+    return cluster_agents
 
 
 @pytest.fixture
 def run(agents: list[Agent], capsys: pytest.CaptureFixture[str]) -> Run:
-    """Run a command at the first agent."""
+    """Return a function that runs a CLI command against the first agent."""
 
-    def done(*words: str) -> tuple[int, str, str]:
-        code = main([*words, "--agent", agents[0].http])
+    def run_command(*arguments: str) -> tuple[int, str, str]:
+        code = main([*arguments, "--agent", agents[0].http])
         out, err = capsys.readouterr()
         return code, out.strip(), err.strip()
 
-    return done
+    return run_command
 
 
 def start(agent: Agent, join: str = "") -> None:
@@ -73,14 +73,14 @@ def start(agent: Agent, join: str = "") -> None:
     until(agent.is_ready)
 
 
-def again(agent: Agent, join: str) -> None:
-    """Restart it, with what the file of the secret has now."""
+def restart(agent: Agent, join: str) -> None:
+    """Restart `agent` with the current contents of the secret file."""
     agent.kill()
     start(agent, join)
 
 
-def hang_up(agent: Agent) -> None:
-    """Have it read its settings again."""
+def send_sighup(agent: Agent) -> None:
+    """Make `agent` reload its configuration."""
     assert agent.pid is not None
     os.kill(agent.pid, signal.SIGHUP)
 
@@ -95,26 +95,24 @@ def keys(agent: Agent) -> list[dict[str, Any]]:
     return found
 
 
-def saved(path: Path) -> str:
-    """Put a new secret into a file, and return the path."""
+def write_new_secret(path: Path) -> str:
+    """Write a new secret to `path`, and return the path as a string."""
     path.write_text(new_secret())
     path.chmod(0o600)
     return str(path)
 
 
-def test_a_secret_is_replaced_while_agents_run(
-    agents: list[Agent], run: Run, tmp_path: Path
-) -> None:
+def test_secret_is_rotated_without_downtime(agents: list[Agent], run: Run, tmp_path: Path) -> None:
     a, b, c = agents
-    settings = a.directory / "secret"
+    secret_file = a.directory / "secret"
     (old,) = keys(a)
     everyone = ["a", "b", "c"]
     assert old == {"id": old["id"], "members": everyone, "settings": everyone}
 
-    # The settings come first by mistake, which the log tells.
-    new = saved(tmp_path / "new")
-    settings.write_text((tmp_path / "new").read_text())
-    hang_up(b)
+    # The operator changes the secret file too early by mistake, and the agent logs a hint.
+    new = write_new_secret(tmp_path / "new")
+    secret_file.write_text((tmp_path / "new").read_text())
+    send_sighup(b)
     until(lambda: "first coterie keys add FILE" in b.log.read_text())
     assert keys(a) == [{**old, "settings": ["a", "c"]}]
 
@@ -125,62 +123,68 @@ def test_a_secret_is_replaced_while_agents_run(
         {**old, "settings": ["a", "c"]},
         {"id": id_, "members": everyone, "settings": ["b"]},
     ]
-    code, _, said = run("keys", "remove", old["id"])
-    assert (code, said.partition(";")[0]) == (1, "coterie: these have it in their settings: a, c")
-    again(c, a.gossip)
+    code, _, stderr = run("keys", "remove", old["id"])
+    assert (code, stderr.partition(";")[0]) == (1, "coterie: these have it in their settings: a, c")
+    restart(c, a.gossip)
     until(lambda: keys(a)[1]["settings"] == ["b", "c"])
     assert run("keys", "remove", old["id"], "--force") == (0, "", "")
 
-    # With its data directory, an agent needs no new setting, but is told of it: only then.
+    # An agent with a data directory keeps working without the new setting, but logs a reminder. An
+    # agent that already has the new setting does not.
     hint = "put that into `secret_file` before the next start"
     until(lambda: hint in a.log.read_text())
     assert hint not in b.log.read_text()
-    settings.write_text((tmp_path / "new").read_text())
+    secret_file.write_text((tmp_path / "new").read_text())
     for agent in agents:
         assert keys(agent) == [{"id": id_, "members": everyone, "settings": ["b", "c"]}]
     assert all(new not in agent.log.read_text() for agent in agents)
 
 
-def test_a_member_with_a_removed_secret_starts_with_its_keyring(
+def test_member_configured_with_removed_secret_rejoins_using_its_keyring(
     agents: list[Agent], run: Run, tmp_path: Path
 ) -> None:
     a, b, _ = agents
-    settings = a.directory / "secret"
-    former = settings.read_text()
+    secret_file = a.directory / "secret"
+    previous = secret_file.read_text()
     (old,) = keys(a)
     hint = "put that into `secret_file` before the next start"
-    told = b.log.read_text().count(hint)
-    b.kill()  # it misses all of the change
+    hints_before = b.log.read_text().count(hint)
+    # This agent misses the entire rotation.
+    b.kill()
     until(lambda: states(a)["b"] == "failed")
-    new = saved(tmp_path / "new")
+    new = write_new_secret(tmp_path / "new")
     assert run("keys", "add", new)[0] == 0
     assert run("keys", "remove", old["id"], "--force")[0] == 0
     start(b, a.gossip)
     until(lambda: states(b) == dict.fromkeys("abc", "alive"))
     until(lambda: keys(b) == keys(a))
-    until(lambda: b.log.read_text().count(hint) == told + 1)
-    again(b, a.gossip)
-    until(lambda: b.log.read_text().count(hint) == told + 2)
+    until(lambda: b.log.read_text().count(hint) == hints_before + 1)
+    restart(b, a.gossip)
+    until(lambda: b.log.read_text().count(hint) == hints_before + 2)
 
-    # Another secret is that of another cluster, and the former one leads back.
-    saved(settings)
-    again(b, a.gossip)
+    # An unknown secret means a different cluster. Restoring the previous secret rejoins this one.
+    write_new_secret(secret_file)
+    restart(b, a.gossip)
     assert states(b).get("a") != "alive"
     assert keys(b)[0]["members"] == ["b"]
-    settings.write_text(former)
-    again(b, a.gossip)
+    secret_file.write_text(previous)
+    restart(b, a.gossip)
     until(lambda: states(b) == dict.fromkeys("abc", "alive"))
 
 
-def test_wrong_changes_say_what_to_do_instead(
+def test_invalid_keyring_changes_are_rejected_with_hints(
     agents: list[Agent], run: Run, tmp_path: Path
 ) -> None:
-    a, secret, new = agents[0], str(agents[0].directory / "secret"), saved(tmp_path / "new")
+    a, secret, new = (
+        agents[0],
+        str(agents[0].directory / "secret"),
+        write_new_secret(tmp_path / "new"),
+    )
     before = keys(a)
     (tmp_path / "empty").write_text("\n")
     (tmp_path / "bytes").write_bytes(b"\xff\xfe\x00" * 9)
     known = before[0]["id"]
-    for words, expected in (
+    for arguments, expected in (
         (["keys", "add", f"{tmp_path}/missing"], "No such file"),
         (["keys", "add", f"{tmp_path}/empty"], "is empty; try: coterie keygen > FILE"),
         (["keys", "add", f"{tmp_path}/bytes"], "is not text; try: coterie keygen > FILE"),
@@ -191,7 +195,7 @@ def test_wrong_changes_say_what_to_do_instead(
         (["expel", "a", "--secret-file", new], "expel itself; try: the same at another member"),
         (["expel", "b", "--secret-file", secret], "valid already: the expelled may know it; try:"),
     ):
-        code, out, err = run(*words)
+        code, out, err = run(*arguments)
         assert code
         assert not out
         assert expected in err
@@ -207,34 +211,39 @@ def test_wrong_changes_say_what_to_do_instead(
     assert [keys(agent) for agent in agents] == [before] * 3
 
 
-def test_a_change_that_takes_too_long_goes_on(
+def test_keyring_change_keeps_propagating_after_timeout(
     agents: list[Agent], run: Run, tmp_path: Path
 ) -> None:
     a, _, c = agents
     assert c.pid is not None
     os.kill(c.pid, signal.SIGSTOP)
     try:
-        code, _, said = run("keys", "add", saved(tmp_path / "new"), "--timeout", "100ms")
+        code, _, stderr = run(
+            "keys", "add", write_new_secret(tmp_path / "new"), "--timeout", "100ms"
+        )
     finally:
         os.kill(c.pid, signal.SIGCONT)
     assert code == 1
-    assert said.endswith("not known to hold it: c; the change stays, and goes on spreading")
+    assert stderr.endswith("not known to hold it: c; the change stays, and goes on spreading")
     until(lambda: [key["members"] for key in keys(a)] == [["a", "b", "c"]] * 2)
 
 
-def test_an_expelled_agent_stays_out(agents: list[Agent], run: Run, tmp_path: Path) -> None:
-    # The last test here, since no way leads back.
+def test_expelled_agent_cannot_rejoin(agents: list[Agent], run: Run, tmp_path: Path) -> None:
+    # This must be the last test in the module, because an expulsion cannot be undone.
     a, b, c = agents
-    settings = a.directory / "secret"
-    new = saved(tmp_path / "new")
+    secret_file = a.directory / "secret"
+    new = write_new_secret(tmp_path / "new")
     expel = "expel", "c", "--secret-file", new
-    code, _, said = run(*expel)
-    assert (code, said.partition(";")[0]) == (1, "coterie: these are on the same machine: a, b")
+    code, _, stderr = run(*expel)
+    assert (code, stderr.partition(";")[0]) == (1, "coterie: these are on the same machine: a, b")
     assert run(*expel, "--force") == (0, "", "")
-    for words in ("keys", "add", str(settings)), ("expel", "b", "--secret-file", str(settings)):
-        code, _, said = run(*words)
+    for arguments in (
+        ("keys", "add", str(secret_file)),
+        ("expel", "b", "--secret-file", str(secret_file)),
+    ):
+        code, _, stderr = run(*arguments)
         assert code == 1
-        assert said.endswith("; try: coterie keygen > new-secret, and that file")
+        assert stderr.endswith("; try: coterie keygen > new-secret, and that file")
     (key,) = keys(b)
     assert key["members"] == ["a", "b"]
     assert states(a) == states(b) == {"a": "alive", "b": "alive", "c": "left"}
@@ -242,10 +251,10 @@ def test_an_expelled_agent_stays_out(agents: list[Agent], run: Run, tmp_path: Pa
     c.client.request("PUT", "v1", "maps", "m", "from c", body="1")
     b.client.request("PUT", "v1", "maps", "m", "from b", body="1")
     until(lambda: a.client.get("v1", "maps", "m")["value"] == {"from b": 1})
-    again(c, a.gossip)
+    restart(c, a.gossip)
     until(lambda: "cannot read what this node sends" in c.log.read_text())
     assert states(a)["c"] == "left"
 
-    settings.write_text((tmp_path / "new").read_text())
-    again(b, a.gossip)
+    secret_file.write_text((tmp_path / "new").read_text())
+    restart(b, a.gossip)
     until(lambda: states(b).get("a") == "alive")

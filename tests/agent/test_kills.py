@@ -1,4 +1,4 @@
-"""An agent that is killed again and again, under load, has every write that it has confirmed."""
+"""Tests that an agent that is repeatedly killed under load loses no acknowledged write."""
 
 from __future__ import annotations
 
@@ -14,42 +14,42 @@ KEYS = 50
 
 
 class Writer(Thread):
-    """Writes to its own keys, and keeps what was confirmed."""
+    """Writes to its own keys in a loop, and records which writes were acknowledged."""
 
     def __init__(self, http: str, name: str) -> None:
         super().__init__(daemon=True)
         self.http, self.name_ = http, name
-        self.confirmed: dict[str, int] = {}
-        self.tried: dict[str, int] = {}
-        self.added = self.asked = 0
-        self.enough = Event()
+        self.acknowledged: dict[str, int] = {}
+        self.attempted: dict[str, int] = {}
+        self.increments_acknowledged = self.increments_sent = 0
+        self.stop = Event()
 
     def run(self) -> None:
         number = 0
-        while not self.enough.is_set():
+        while not self.stop.is_set():
             try:
                 with Client(self.http, timeout=5.0) as client:
-                    while not self.enough.is_set():
+                    while not self.stop.is_set():
                         number += 1
                         self._write(client, number)
             except (AgentUnreachableError, AgentProblemError):
-                self.enough.wait(0.01)
+                self.stop.wait(0.01)
 
     def _write(self, client: Client, number: int) -> None:
         key = f"{self.name_}-{number % KEYS}"
-        self.tried[key] = number
+        self.attempted[key] = number
         client.request("PUT", "v1", "maps", "m", key, body=str(number), query={"acks": "1"})
-        self.confirmed[key] = number
-        self.asked += 1
+        self.acknowledged[key] = number
+        self.increments_sent += 1
         path, query = ("v1", "counters", self.name_), {"acks": "1"}
         client.request("POST", *path, body='{"increment": 1}', query=query)
-        self.added += 1
+        self.increments_acknowledged += 1
 
 
 @pytest.mark.parametrize(
     "kills", [2, pytest.param(100, marks=[pytest.mark.long, pytest.mark.timeout(900)])]
 )
-def test_every_confirmed_write_is_there_after_each_kill(kills: int) -> None:
+def test_acknowledged_writes_survive_sigkill(kills: int) -> None:
     cluster = Cluster(["killed"])
     try:
         (agent,) = cluster.agents
@@ -62,19 +62,23 @@ def test_every_confirmed_write_is_there_after_each_kill(kills: int) -> None:
             }
             for writer in writers:
                 writer.start()
-            until(lambda writers=writers: all(writer.added > 5 for writer in writers))
+            until(
+                lambda writers=writers: all(
+                    writer.increments_acknowledged > 5 for writer in writers
+                )
+            )
             agent.kill()
             for writer in writers:
-                writer.enough.set()
+                writer.stop.set()
                 writer.join(10.0)
             agent.start(join=[])
             until(agent.is_ready)
-            there = agent.client.get("v1", "maps", "m")["value"]
+            stored = agent.client.get("v1", "maps", "m")["value"]
             for writer in writers:
-                for key, number in writer.confirmed.items():
-                    assert number <= there[key] <= writer.tried[key]
+                for key, number in writer.acknowledged.items():
+                    assert number <= stored[key] <= writer.attempted[key]
                 counted = agent.client.get("v1", "counters", writer.name_)["value"]
-                added = counted - before[writer.name_]
-                assert writer.added <= added <= writer.asked
+                increase = counted - before[writer.name_]
+                assert writer.increments_acknowledged <= increase <= writer.increments_sent
     finally:
         cluster.close(keep_logs=False)

@@ -1,4 +1,4 @@
-"""The log of an agent: nobody waits for its reader, and what is lost is counted."""
+"""Tests that writing to the agent's log never blocks, and that lost lines are counted."""
 
 import json
 import os
@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from coterie.agent.process import log_stream
-from coterie.agent.process.log_format import JsonFormat
-from coterie.agent.process.log_stream import LogStream, PrintedLines
+from coterie.agent.process.log_format import JsonFormatter
+from coterie.agent.process.log_stream import JsonStderr, LogStream
 from tests.node.waiting import until
 
 
@@ -22,7 +22,7 @@ def pipe() -> Iterator[tuple[int, int]]:
 
 
 def fill(writer: int) -> int:
-    """Fill a pipe that nobody reads, and return how many bytes that took."""
+    """Fill a pipe to capacity, and return the number of bytes written."""
     os.set_blocking(writer, False)
     size = 0
     try:
@@ -33,20 +33,20 @@ def fill(writer: int) -> int:
         return size
 
 
-def read(reader: int, enough: str) -> str:
-    """What comes out of a pipe, until a text is in it."""
-    found = b""
+def read(reader: int, expected: str) -> str:
+    """Read from a pipe until the output contains `expected`, and return the output."""
+    output = b""
 
     def more() -> bool:
-        nonlocal found
-        found += os.read(reader, 1 << 20)
-        return enough.encode() in found
+        nonlocal output
+        output += os.read(reader, 1 << 20)
+        return expected.encode() in output
 
     until(more)
-    return found.decode()
+    return output.decode()
 
 
-def test_what_is_written_comes_out_in_order(pipe: tuple[int, int]) -> None:
+def test_lines_are_written_in_order(pipe: tuple[int, int]) -> None:
     stream = LogStream(pipe[1])
     for number in range(100):
         print("line", number, "é\udcff", file=stream)
@@ -54,29 +54,29 @@ def test_what_is_written_comes_out_in_order(pipe: tuple[int, int]) -> None:
     assert read(pipe[0], "line 99").splitlines() == [f"line {n} é\\udcff" for n in range(100)]
 
 
-def test_a_write_does_not_wait_for_a_reader_and_the_missing_lines_are_counted(
+def test_write_to_full_pipe_does_not_block_and_counts_dropped_lines(
     pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_stream, "SIZE_MAX", 1000)
+    monkeypatch.setattr(log_stream, "MAX_QUEUED_CHARS", 1000)
     filled = fill(pipe[1])
     stream = LogStream(pipe[1])
     for number in range(500):
         stream.write(f"line {number}\n")
     assert not stream.drain(0.01)
     os.read(pipe[0], filled)
-    *lines, last = read(pipe[0], "nobody read them\n").splitlines()
+    *lines, last = read(pipe[0], "stderr was not writable\n").splitlines()
     stream.write("after it\n")
     assert read(pipe[0], "after it\n") == "after it\n"
-    missing = re.search(r"WARNING (\d+) log lines are missing here", last)
+    missing = re.search(r"WARNING (\d+) log lines were dropped", last)
     assert missing is not None
     assert lines == [f"line {number}" for number in range(500 - int(missing[1]))]
     assert lines
 
 
-def test_lines_that_are_refused_are_counted_until_one_is_written(
+def test_failed_writes_are_reported_once_writing_succeeds(
     pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As by a disk that was full for a while."""
+    """Simulate a disk that is temporarily full."""
     full = True
 
     def write(descriptor: int, data: bytes) -> int:
@@ -93,11 +93,11 @@ def test_lines_that_are_refused_are_counted_until_one_is_written(
     full = False
     stream.write("three\n")
     gap, line = read(pipe[0], "three\n").splitlines()
-    assert " 2 log lines are missing here" in gap
+    assert " 2 log lines were dropped" in gap
     assert line == "three"
 
 
-def test_a_pipe_that_somebody_made_non_blocking_loses_nothing(pipe: tuple[int, int]) -> None:
+def test_non_blocking_pipe_loses_no_lines(pipe: tuple[int, int]) -> None:
     filled = fill(pipe[1])
     os.set_blocking(pipe[1], False)
     stream = LogStream(pipe[1])
@@ -107,9 +107,9 @@ def test_a_pipe_that_somebody_made_non_blocking_loses_nothing(pipe: tuple[int, i
     assert read(pipe[0], "late\n") == "late\n"
 
 
-def test_where_the_log_is_json_what_is_printed_is_json_too(pipe: tuple[int, int]) -> None:
-    stream = LogStream(pipe[1], form=JsonFormat())
-    printed = PrintedLines(stream, JsonFormat())
+def test_printed_text_is_wrapped_in_json(pipe: tuple[int, int]) -> None:
+    stream = LogStream(pipe[1], formatter=JsonFormatter())
+    printed = JsonStderr(stream, JsonFormatter())
     print("coterie: no", "way", file=printed)
     traceback.print_exception(ValueError("one\ntwo"), file=printed)
     assert printed.drain(10)
@@ -118,11 +118,11 @@ def test_where_the_log_is_json_what_is_printed_is_json_too(pipe: tuple[int, int]
     assert {(line["event"], line["level"]) for line in lines} == {("other", "ERROR")}
 
 
-def test_missing_lines_are_told_in_the_form_of_the_log(
+def test_dropped_lines_warning_uses_log_format(
     pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_stream, "SIZE_MAX", 10)
-    stream = LogStream(pipe[1], form=JsonFormat())
+    monkeypatch.setattr(log_stream, "MAX_QUEUED_CHARS", 10)
+    stream = LogStream(pipe[1], formatter=JsonFormatter())
     stream.write("a line that is too long\n")
-    told = json.loads(read(pipe[0], "\n"))
-    assert (told["event"], told["level"], told["count"]) == ("log.gap", "WARNING", 1)
+    warning = json.loads(read(pipe[0], "\n"))
+    assert (warning["event"], warning["level"], warning["count"]) == ("log.gap", "WARNING", 1)

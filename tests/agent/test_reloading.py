@@ -1,4 +1,4 @@
-"""SIGHUP: an agent reads its settings again, applies some, and names those that need a restart."""
+"""Tests for reloading the configuration on SIGHUP."""
 
 import os
 import signal
@@ -15,7 +15,7 @@ from tests.node.waiting import until
 
 pytestmark = pytest.mark.slow
 
-FORMER = """
+INITIAL_CONFIG = """
 bind = "127.0.0.1:0"
 profile = "local"
 max_value = 1000
@@ -24,7 +24,7 @@ tags = { role = "web", zone = "a" }
 load = "echo low"
 """
 
-LATER = """
+UPDATED_CONFIG = """
 bind = "127.0.0.1:0"
 profile = "lan"
 max_value = 10
@@ -39,9 +39,12 @@ deploy = "touch deployed"
 
 @pytest.fixture
 def reload(tmp_path: Path) -> Iterator[Callable[[str, str], Client]]:
-    """Run an agent, write its file anew, send SIGHUP, and wait for a line of the log."""
+    """Start an agent, and yield a function that reloads it with a new configuration.
+
+    The function rewrites the file, sends SIGHUP, and waits for the given text in the log.
+    """
     file, log = tmp_path / "agent.toml", tmp_path / "log"
-    file.write_text(FORMER)
+    file.write_text(INITIAL_CONFIG)
     command = [sys.executable, "-P", "-m", "coterie", "agent", "--http", "127.0.0.1:0"]
     with log.open("wb") as stderr:
         agent = subprocess.Popen(
@@ -51,22 +54,22 @@ def reload(tmp_path: Path) -> Iterator[Callable[[str, str], Client]]:
     client = Client(log.read_text().partition("http=")[2].split()[0])
     client.request("PUT", "v1", "tags", body='{"mine": "1"}')
 
-    def begin(text: str, line: str) -> Client:
+    def rewrite_and_reload(text: str, line: str) -> Client:
         file.write_text(text)
         os.kill(agent.pid, signal.SIGHUP)
         until(lambda: line in log.read_text())
         return client
 
-    yield begin
+    yield rewrite_and_reload
     client.close()
     agent.kill()
     agent.wait()
 
 
-def test_new_settings_apply_at_once(
+def test_reloadable_settings_apply_immediately(
     reload: Callable[[str, str], Client], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    client = reload(LATER, "a restart is needed for new settings: profile\n")
+    client = reload(UPDATED_CONFIG, "these settings require a restart: profile\n")
     changed = "changed: tags, max_value, memory_limit, on_query, on_event\n"
     assert changed in (tmp_path / "log").read_text()
     assert client.get("v1", "tags") == {"tags": {"mine": "1", "role": "db"}}
@@ -77,22 +80,23 @@ def test_new_settings_apply_at_once(
     assert "larger than max_value, 10" in capsys.readouterr().err
 
 
-def test_wrong_settings_change_nothing(reload: Callable[[str, str], Client]) -> None:
-    wrong = LATER.replace('"lan"', '"moon"')
-    client = reload(wrong, "the settings stay as they were: profile: 'moon' is not lan")
+def test_invalid_configuration_is_not_applied(reload: Callable[[str, str], Client]) -> None:
+    invalid = UPDATED_CONFIG.replace('"lan"', '"moon"')
+    client = reload(invalid, "cannot reload the settings: profile: 'moon' is not lan")
     assert client.get("v1", "tags") == {"tags": {"mine": "1", "role": "web", "zone": "a"}}
 
 
-def test_events_that_wait_keep_their_command(
+def test_queued_events_keep_their_command_after_reload(
     reload: Callable[[str, str], Client], tmp_path: Path
 ) -> None:
     os.mkfifo(tmp_path / "gate")
     slow = """\n[on_event]\nslow = "sh -c 'cat gate; echo $COTERIE_PAYLOAD >> done'"\n"""
-    client = reload(FORMER + slow, "changed: on_event\n")
+    client = reload(INITIAL_CONFIG + slow, "changed: on_event\n")
     for number in "12":
         client.request("POST", "v1", "broadcast", body=f'{{"topic": "slow", "payload": {number}}}')
-    reload(FORMER, "changed: on_event\n")
+    reload(INITIAL_CONFIG, "changed: on_event\n")
     done = tmp_path / "done"
     for expected in ("1\n", "1\n2\n"):
-        (tmp_path / "gate").write_text("")  # lets one command go on
+        # Opening the FIFO unblocks one command.
+        (tmp_path / "gate").write_text("")
         until(lambda text=expected: done.exists() and done.read_text() == text)

@@ -1,4 +1,4 @@
-"""How an agent ends: by signals, while it starts, and with its terminal."""
+"""Tests for agent shutdown: on signals, during startup, and when its terminal closes."""
 
 import fcntl
 import itertools
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 
 AGENT = [sys.executable, "-P", "-m", "coterie", "agent", "--dev", "--http", "127.0.0.1:0"]
 
-NO_NAME_SERVER = """
+HUNG_DNS_PROGRAM = """
 import socket, sys, time
 def ask(*_, **__):
     print("asked", file=sys.stderr)
@@ -43,23 +43,23 @@ from coterie.cli.command import main
 seeds.PATIENCE = 1000
 sys.exit(main(["agent", "--dev", "--http", "127.0.0.1:0", "--join", "name.test"]))
 """
-"""An agent whose start waits for a name server that does not answer."""
+"""Runs an agent whose startup hangs in a DNS lookup."""
 
 Start = Callable[..., subprocess.Popen[bytes]]
 
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Start a process that logs to `log`, unless it is told otherwise. The test's end kills it."""
+    """Yield a function that starts a process, by default logging to `log`. Teardown kills it."""
     started: list[subprocess.Popen[bytes]] = []
 
-    def begin(*command: str, **options: Any) -> subprocess.Popen[bytes]:
+    def spawn(*command: str, **options: Any) -> subprocess.Popen[bytes]:
         with (tmp_path / "log").open("ab") as log:
-            given = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, "cwd": tmp_path}
-            started.append(subprocess.Popen(command, **given | options))
+            defaults = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, "cwd": tmp_path}
+            started.append(subprocess.Popen(command, **defaults | options))
         return started[-1]
 
-    yield begin
+    yield spawn
     for process in started:
         process.kill()
         process.wait()
@@ -67,19 +67,21 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 @pytest.fixture
 def pair() -> Iterator[Sequence[Agent]]:
-    """Two members; the second is stopped, so that the first one's leave takes its whole time."""
-    cluster = Cluster(["a", "deaf"])
-    leaver, deaf = cluster.agents
+    """Yield two agents. A test can stop the second, so that the first one's leave has to time
+    out.
+    """
+    cluster = Cluster(["a", "b"])
+    leaver, other = cluster.agents
     try:
         leaver.start(join=[])
         until(leaver.is_ready)
-        deaf.start(join=[leaver.gossip])
-        until(deaf.is_ready)
-        alive = {"a": "alive", "deaf": "alive"}
+        other.start(join=[leaver.gossip])
+        until(other.is_ready)
+        alive = {"a": "alive", "b": "alive"}
         until(lambda: all(view and view.states == alive for view in cluster.views().values()))
         yield cluster.agents
     finally:
-        os.kill(deaf.pid or 0, signal.SIGCONT)
+        os.kill(other.pid or 0, signal.SIGCONT)
         cluster.close(keep_logs=False)
 
 
@@ -91,29 +93,31 @@ def pair() -> Iterator[Sequence[Agent]]:
         (signal.SIGINT, signal.SIGTERM),
     ],
 )
-def test_a_second_signal_ends_an_agent_at_once(
+def test_second_signal_exits_immediately(
     pair: Sequence[Agent], first: signal.Signals, second: signal.Signals
 ) -> None:
-    leaver, deaf = pair
+    leaver, other = pair
     assert leaver.pid is not None
-    assert deaf.pid is not None
-    os.kill(deaf.pid, signal.SIGSTOP)
+    assert other.pid is not None
+    os.kill(other.pid, signal.SIGSTOP)
     os.kill(leaver.pid, first)
-    until(lambda: first.name in leaver.log.read_text())  # the kernel keeps no order
+    # The kernel does not preserve the order of signals, so wait for the first to be handled.
+    until(lambda: first.name in leaver.log.read_text())
 
-    def again() -> bool:  # one that comes right after the first is taken for the same
+    # A signal that arrives right after the first counts as the same signal, so keep sending.
+    def resend() -> bool:
         os.kill(leaver.pid or 0, second)
         return leaver.exit_code() is not None
 
-    until(again)
+    until(resend)
     assert leaver.exit_code() == 128 + second
     text = leaver.log.read_text()
-    assert f"{second.name} after {first.name}: ended without leaving the cluster" in text
+    assert f"{second.name} after {first.name}: exiting without leaving the cluster" in text
     assert "Traceback" not in text
 
 
-def test_two_signals_at_the_same_time_are_one(pair: Sequence[Agent]) -> None:
-    """As when a script forwards the Ctrl-C that its agent got too."""
+def test_simultaneous_signals_count_as_one(pair: Sequence[Agent]) -> None:
+    """Simulate a wrapper script that forwards a Ctrl-C that the agent also received."""
     leaver, other = pair
     assert leaver.pid is not None
     os.kill(leaver.pid, signal.SIGINT)
@@ -123,136 +127,137 @@ def test_two_signals_at_the_same_time_are_one(pair: Sequence[Agent]) -> None:
     until(lambda: (view := other.view()) is not None and view.states["a"] == "left")
 
 
-def isolated() -> list[str]:
-    """The beginning of a command that runs as process 1 of a namespace, as in a container."""
+def pid_namespace_prefix() -> list[str]:
+    """Return a command prefix that runs a program as PID 1 in a new namespace, like a container."""
     command = ["unshare", "--pid", "--fork", "--kill-child"]
     try:
-        tried = subprocess.run([*command, "true"], capture_output=True, text=True, check=False)
+        result = subprocess.run([*command, "true"], capture_output=True, text=True, check=False)
     except FileNotFoundError:
-        pytest.skip("there is no `unshare` on this machine")
-    if tried.returncode:
-        pytest.skip(f"this user cannot make a namespace: {tried.stderr.strip()}")
+        pytest.skip("`unshare` is not installed")
+    if result.returncode:
+        pytest.skip(f"cannot create a PID namespace: {result.stderr.strip()}")
     return command
 
 
 def child_of(process: subprocess.Popen[bytes]) -> int:
-    """The one child of a process."""
+    """Return the PID of the only child of `process`."""
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
     until(children.read_text)
     return int(children.read_text())
 
 
-def test_process_1_that_still_starts_is_ended_by_a_signal(start: Start, tmp_path: Path) -> None:
-    unshare = start(*isolated(), sys.executable, "-P", "-c", NO_NAME_SERVER)
+def test_pid_1_exits_on_signal_during_startup(start: Start, tmp_path: Path) -> None:
+    unshare = start(*pid_namespace_prefix(), sys.executable, "-P", "-c", HUNG_DNS_PROGRAM)
     until(lambda: "asked" in (tmp_path / "log").read_text())
     os.kill(child_of(unshare), signal.SIGTERM)
     assert unshare.wait(30) == 0
     text = (tmp_path / "log").read_text()
-    assert "SIGTERM before the start was complete" in text
+    assert "SIGTERM before startup completed" in text
     assert "ready" not in text
 
 
-def test_a_signal_while_process_1_is_loaded_is_not_lost(start: Start, tmp_path: Path) -> None:
-    unshare = start(*isolated(), *AGENT)
+def test_pid_1_does_not_lose_signal_during_imports(start: Start, tmp_path: Path) -> None:
+    unshare = start(*pid_namespace_prefix(), *AGENT)
     agent = child_of(unshare)
 
-    def holds_signals_back() -> bool:
+    def blocks_signals() -> bool:
         status = Path(f"/proc/{agent}/status").read_text()
-        (held,) = (line.split()[1] for line in status.splitlines() if line.startswith("SigBlk"))
-        # `unshare` holds back SIGTERM too, before it becomes the agent, but not SIGHUP
-        return bool(int(held, 16) & 1 << signal.SIGHUP - 1)
+        (blocked,) = (line.split()[1] for line in status.splitlines() if line.startswith("SigBlk"))
+        # Check SIGHUP, because `unshare` also blocks SIGTERM before it executes the agent.
+        return bool(int(blocked, 16) & 1 << signal.SIGHUP - 1)
 
-    until(holds_signals_back)
+    until(blocks_signals)
     assert (tmp_path / "log").read_text() == ""
     os.kill(agent, signal.SIGTERM)
     assert unshare.wait(30) == 0
     assert "ready" not in (tmp_path / "log").read_text()
 
 
-class Window:
-    """A terminal, as a program that shows one has it."""
+class PseudoTerminal:
+    """A pseudoterminal, seen from the side of the terminal emulator."""
 
     def __init__(self) -> None:
         self.master, self.slave = pty.openpty()
 
-    def inside(self) -> dict[str, Any]:
-        """The options of a process that runs alone in it."""
+    def popen_options(self) -> dict[str, Any]:
+        """Return `Popen` options that make this the controlling terminal of a new session."""
 
-        def take() -> None:
+        def set_controlling_terminal() -> None:
             fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
         streams = dict.fromkeys(("stdin", "stdout", "stderr"), self.slave)
-        return {**streams, "start_new_session": True, "preexec_fn": take}
+        return {**streams, "start_new_session": True, "preexec_fn": set_controlling_terminal}
 
     def read_until(self, text: str) -> str:
-        """What is shown, up to this text."""
-        shown = b""
+        """Read the terminal's output until it contains `text`, and return the output."""
+        output = b""
 
         def more() -> bool:
-            nonlocal shown
-            shown += os.read(self.master, 4096)
-            return text.encode() in shown
+            nonlocal output
+            output += os.read(self.master, 4096)
+            return text.encode() in output
 
         until(more)
-        return shown.decode()
+        return output.decode()
 
     def close(self) -> None:
-        """Close it."""
         for end in (self.master, self.slave):
             with suppress(OSError):
                 os.close(end)
 
 
 @pytest.fixture
-def window() -> Iterator[Window]:
-    window = Window()
-    yield window
-    window.close()
+def terminal() -> Iterator[PseudoTerminal]:
+    terminal = PseudoTerminal()
+    yield terminal
+    terminal.close()
 
 
-def address_in(shown: str) -> tuple[str, int]:
-    """The gossip address of an agent that said so."""
-    host, port = shown.partition("gossip=")[2].split()[0].split(":")
+def gossip_address(output: str) -> tuple[str, int]:
+    """Return the gossip address from an agent's `ready:` line."""
+    host, port = output.partition("gossip=")[2].split()[0].split(":")
     return host, int(port)
 
 
 @pytest.mark.parametrize("owner", [True, False])
-def test_an_agent_ends_with_its_terminal(start: Start, window: Window, owner: bool) -> None:
-    """Also when it gets no SIGHUP: its shell has ended, or was told to disown it."""
-    options = window.inside()
+def test_agent_exits_when_terminal_closes(
+    start: Start, terminal: PseudoTerminal, owner: bool
+) -> None:
+    """Cover the case without SIGHUP too, as when the shell has exited or disowned the agent."""
+    options = terminal.popen_options()
     if not owner:
         del options["preexec_fn"]
     agent = start(*AGENT, **options)
-    address = address_in(window.read_until("ready:"))
-    window.close()
+    address = gossip_address(terminal.read_until("ready:"))
+    terminal.close()
     assert agent.wait(20) == 0
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as again:
-        again.bind(address)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.bind(address)
 
 
-def test_an_agent_that_was_started_with_nohup_outlives_its_terminal(
-    start: Start, window: Window, tmp_path: Path
+def test_agent_under_nohup_outlives_terminal(
+    start: Start, terminal: PseudoTerminal, tmp_path: Path
 ) -> None:
-    agent = start("nohup", *AGENT, **window.inside())
+    agent = start("nohup", *AGENT, **terminal.popen_options())
     log = tmp_path / "nohup.out"
     until(lambda: log.exists() and "ready:" in log.read_text())
-    window.close()
-    until(lambda: "settings were read again; changed: nothing" in log.read_text())
+    terminal.close()
+    until(lambda: "reloaded the settings; changed: nothing" in log.read_text())
     assert agent.poll() is None
     agent.terminate()
     assert agent.wait(20) == 0
 
 
-def test_a_hangup_does_not_end_a_service(start: Start, tmp_path: Path) -> None:
+def test_sighup_without_terminal_reloads_instead_of_exiting(start: Start, tmp_path: Path) -> None:
     log = tmp_path / "log"
     agent = start(*AGENT, start_new_session=True)
     until(lambda: "ready:" in log.read_text())
     agent.send_signal(signal.SIGHUP)
-    until(lambda: "settings were read again; changed: nothing" in log.read_text())
+    until(lambda: "reloaded the settings; changed: nothing" in log.read_text())
     assert agent.poll() is None
 
 
-def test_an_agent_whose_remote_shell_is_gone_ends(start: Start) -> None:
+def test_agent_exits_when_remote_shell_disconnects(start: Start) -> None:
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     agent = start(*AGENT, start_new_session=True, **pipes)
     for stream in (agent.stdin, agent.stderr, agent.stdout):
@@ -264,19 +269,19 @@ def test_an_agent_whose_remote_shell_is_gone_ends(start: Start) -> None:
     assert agent.wait(20) == 0
 
 
-def test_a_terminal_that_is_held_with_ctrl_s_holds_no_agent(start: Start, window: Window) -> None:
-    agent = start(*AGENT, **window.inside())
-    window.read_until("ready:")
-    termios.tcflow(window.slave, termios.TCOOFF)
+def test_terminal_paused_with_ctrl_s_does_not_block_shutdown(
+    start: Start, terminal: PseudoTerminal
+) -> None:
+    agent = start(*AGENT, **terminal.popen_options())
+    terminal.read_until("ready:")
+    termios.tcflow(terminal.slave, termios.TCOOFF)
     began = time.monotonic()
     agent.terminate()
     assert agent.wait(20) == 0
     assert time.monotonic() - began < 10
 
 
-def test_an_agent_on_a_tether_leaves_with_its_program_unless_it_is_released(
-    start: Start, tmp_path: Path
-) -> None:
+def test_child_agent_exits_with_parent_unless_released(start: Start, tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-m", "coterie.cli.child_agent", *AGENT[5:]]
     bound, free = (start(*command, stdin=subprocess.PIPE) for _ in range(2))
     until(lambda: (tmp_path / "log").read_text().count("ready:") == 2)
@@ -284,19 +289,21 @@ def test_an_agent_on_a_tether_leaves_with_its_program_unless_it_is_released(
     assert free.stdin is not None
     free.stdin.write(b"\n")
     free.stdin.close()
-    bound.stdin.close()  # as the system does when a program ends
+    # The operating system closes the pipe like this when the parent exits.
+    bound.stdin.close()
     assert bound.wait(20) == 0
     assert free.poll() is None
     free.terminate()
     assert free.wait(20) == 0
 
 
-def test_an_agent_without_standard_streams_runs_and_leaves(start: Start) -> None:
+def test_agent_runs_with_closed_standard_streams(start: Start) -> None:
     agent = start("sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *AGENT)
     files = Path(f"/proc/{agent.pid}/fd")
 
     def listens() -> bool:
-        with suppress(FileNotFoundError):  # one was closed meanwhile
+        # A descriptor may be closed while the directory is being listed.
+        with suppress(FileNotFoundError):
             return sum(os.readlink(file).startswith("socket:") for file in files.iterdir()) >= 2
         return False
 
@@ -306,31 +313,31 @@ def test_an_agent_without_standard_streams_runs_and_leaves(start: Start) -> None
     assert agent.wait(20) == 0
 
 
-async def test_a_task_that_looks_at_the_node_right_after_it_has_left_is_no_trouble(
+async def test_node_closed_in_background_task_after_leave_is_ignored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As DNS does when a signal comes while it is loaded."""
+    """Imitate the DNS server when a signal arrives while the server is being imported."""
     stop = trio.Event()
 
-    async def late(node: Node, _: trio.Event) -> None:
+    async def late_task(node: Node, _: trio.Event) -> None:
         try:
             await trio.sleep_forever()
         finally:
-            node.services.follow(print)  # NodeClosed, while others are cancelled
+            # This raises NodeClosed while the other tasks are being cancelled.
+            node.services.follow(print)
 
-    monkeypatch.setattr(interfaces.Interfaces, "_import_dns", lambda _: late)
-    monkeypatch.setattr(daemon, "say_ready", lambda *_: stop.set())
+    monkeypatch.setattr(interfaces.Interfaces, "_import_dns", lambda _: late_task)
+    monkeypatch.setattr(daemon, "announce_ready", lambda *_: stop.set())
     config = Config(name="a", **dict.fromkeys(("bind", "http", "dns", "consul"), "127.0.0.1:0"))
     with opened(config) as listeners, interfaces.opened(config) as discovery:
         with trio.fail_after(20):
             await daemon.serve(config, listeners, stop, discovery=discovery)
 
 
-def test_clients_that_wait_for_a_disk_that_fails_get_an_answer(
-    start: Start, tmp_path: Path
-) -> None:
+def test_waiting_clients_get_error_response_when_disk_fails(start: Start, tmp_path: Path) -> None:
     log = tmp_path / "log"
-    limited = 'ulimit -f 300; exec "$@"'  # as a full disk: no file may have more blocks
+    # A file size limit simulates a full disk.
+    limited = 'ulimit -f 300; exec "$@"'
     agent = start("sh", "-c", limited, "sh", *AGENT, "--data-dir", str(tmp_path / "data"))
     until(lambda: "/readyz is 200" in log.read_text())
     url = log.read_text().partition(" http=")[2].split()[0]
@@ -345,7 +352,8 @@ def test_clients_that_wait_for_a_disk_that_fails_get_an_answer(
                 except AgentProblemError as problem:
                     return problem
                 except AgentUnreachableError:
-                    return None  # it asked again when the agent had ended, and so did not wait
+                    # The request was sent after the agent had exited, so it was never waiting.
+                    return None
         raise AssertionError
 
     with ThreadPoolExecutor() as pool:

@@ -1,4 +1,4 @@
-"""Tokens and their file: what is read, what is refused, and that neither is shown."""
+"""Tests for generating tokens and loading the token file, without leaking secrets."""
 
 import os
 import re
@@ -10,25 +10,25 @@ from coterie.node import ConfigError
 from tests.cli.running import failing, run
 
 
-def test_a_token_is_found_by_its_line(tmp_path):
+def test_token_is_found_by_its_secret(tmp_path):
     file = tmp_path / "tokens"
-    made = [new("admin"), new("write", "shop/", "till 1"), new("read", 'a"\\é', "é.\"'")]
-    text = "# for the tills\n\n" + "".join(f"{token.line()}\n" for _, token in made)
+    created = [new("admin"), new("write", "shop/", "till 1"), new("read", 'a"\\é', "é.\"'")]
+    text = "# for the tills\n\n" + "".join(f"{token.line()}\n" for _, token in created)
     file.write_text(text, "utf-8")
     tokens = TokenFile(file)
-    for secret, token in made:
+    for secret, token in created:
         assert tokens.find(secret) == token
         assert secret not in text
     assert tokens.find(new("admin")[0]) is None
     assert tokens.find("") is None
-    assert tokens.find(made[0][1].digest.hex()) is None
+    assert tokens.find(created[0][1].digest.hex()) is None
 
 
-def test_a_scope_has_those_before_it():
+def test_scope_includes_lower_scopes():
     assert [new("write")[1].allows(scope) for scope in SCOPES] == [True, True, False]
 
 
-def test_a_file_that_changes_counts_at_once(tmp_path, caplog):
+def test_token_file_changes_apply_immediately(tmp_path, caplog):
     file = tmp_path / "tokens"
     (first, one), (second, two) = new("read"), new("read")
     file.write_text(one.line())
@@ -37,14 +37,15 @@ def test_a_file_that_changes_counts_at_once(tmp_path, caplog):
     with file.open("a") as end:
         end.write(f"\n{two.line()}\n")
     assert tokens.find(second) == two
-    file.write_text(f"{second}\n{two.line()}\n")  # a mistake: the first line is a token itself
+    # By mistake, the first line is a secret instead of an entry.
+    file.write_text(f"{second}\n{two.line()}\n")
     assert tokens.find(first) is None
     assert tokens.find(second) == two
-    assert f"line 1 of '{file}' is no token" in caplog.text
+    assert f"invalid token entry on line 1 of '{file}'" in caplog.text
     file.write_text("")
     assert tokens.find(second) == two
     assert tokens.has(two)
-    assert f"{file} has no tokens any more, so the former ones stay valid" in caplog.text
+    assert f"{file} contains no tokens; keeping the previous tokens" in caplog.text
     file.unlink()
     assert tokens.find(second) is None
     assert first not in caplog.text
@@ -52,36 +53,38 @@ def test_a_file_that_changes_counts_at_once(tmp_path, caplog):
 
 
 @pytest.mark.parametrize(
-    ("line", "why"),
+    ("line", "reason"),
     [
-        ("", "has no tokens"),
-        ("coterie_secret", "not of the form"),
-        ("coterie_secret = 1", "it needs scope"),
-        ('a = { scope = "all", sha256 = "" }', "its scope is none of read, write, admin"),
+        ("", "contains no tokens"),
+        ("coterie_secret", "expected NAME ="),
+        ("coterie_secret = 1", "expected the fields scope"),
+        ('a = { scope = "all", sha256 = "" }', "scope must be one of read, write, admin"),
         ('a = { scope = "read" }', "64 hexadecimal digits"),
-        ('a = { scope = "admin", prefix = "x", sha256 = "" }', "its prefix"),
-        ('a = { scope = ["read"], sha256 = "" }', "its scope is none"),
-        ("\udcff", "it is no text"),
+        ('a = { scope = "admin", prefix = "x", sha256 = "" }', "prefix must be"),
+        ('a = { scope = ["read"], sha256 = "" }', "scope must be one of"),
+        ("\udcff", "not a text file"),
     ],
 )
-def test_a_file_with_a_mistake_is_refused_at_the_start(tmp_path, line, why):
+def test_invalid_token_file_is_rejected_at_startup(tmp_path, line, reason):
     file = tmp_path / "tokens"
     file.write_bytes(os.fsencode(line))
-    with pytest.raises(ConfigError, match=f"^http_tokens: .*{why}.*coterie token new") as caught:
+    with pytest.raises(ConfigError, match=f"^http_tokens: .*{reason}.*coterie token new") as caught:
         TokenFile(file)
     assert "coterie_secret" not in str(caught.value)
     with pytest.raises(ConfigError, match=r"cannot read .*No such file"):
         TokenFile(tmp_path / "absent")
 
 
-def test_the_command_prints_a_line_and_says_the_token_once(tmp_path, capsys):
+def test_token_new_prints_entry_to_stdout_and_secret_to_stderr(tmp_path, capsys):
     assert run("token", "new", "--scope", "write", "--prefix", "shop/", "--name", "till") == 0
-    line, said = capsys.readouterr()
-    secret = said.split()[-1]
+    line, stderr = capsys.readouterr()
+    secret = stderr.split()[-1]
     assert re.fullmatch(
         r'till = \{ scope = "write", prefix = "shop/", sha256 = "\w{64}" \}\n', line
     )
     file = tmp_path / "tokens"
     file.write_text(line)
     assert TokenFile(file).find(secret).name == "till"
-    assert "no prefix" in failing(capsys, 2, "token", "new", "--scope", "admin", "--prefix", "x")
+    assert "cannot have a prefix" in failing(
+        capsys, 2, "token", "new", "--scope", "admin", "--prefix", "x"
+    )

@@ -1,11 +1,12 @@
-"""Rolling upgrades with real agents: from the release before this one, and of two builds that
-differ as neighbouring releases may.
+"""Tests for rolling upgrades with real agents, between earlier releases, this release, and a
+simulated next release.
 """
 
 from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 import tarfile
 import threading
 from collections.abc import Iterator
@@ -26,7 +27,8 @@ from tests.node.waiting import until
 NEXT = {
     "gossip/member.py": {
         "PROTOCOL = 3": "PROTOCOL = 4",
-        # Each claim says more, and each probe comes with a message that no earlier release knows.
+        # Each claim has extra bytes, and each probe carries a message type that earlier releases do
+        # not know.
         "return PAIRED + public": "return PAIRED + public + b'later'",
     },
     "gossip/dispatch.py": {
@@ -37,9 +39,9 @@ NEXT = {
     "gossip/probing/prober.py": {
         "    Nack,\n": "    Later,\n    Nack,\n",
         "self._outbox.send(target, *frames, probe)": "self._outbox.send("
-        "target, *frames, encode(Later('said later')), probe)",
+        "target, *frames, encode(Later('new field')), probe)",
     },
-    # A message of today has one more field.
+    # Add the new message type, and add a field to an existing message.
     "gossip/wire/messages.py": {
         "class Nack(": "class Later(NamedTuple):\n    text: str\n\n\nclass Nack(",
         "    17: (Admission,": "    200: (Later, (name,)),\n    17: (Admission,",
@@ -48,12 +50,15 @@ NEXT = {
         "    later: int = 7\n",
     },
 }  # fmt: skip
-"""The next release: what it has in place of texts of this one, by file."""
+"""Source edits that turn this release into a simulated next release, as `{file: {old: new}}`.
+
+Each `old` text must occur exactly once in its file.
+"""
 
 
 @pytest.fixture
 def later(tmp_path: Path) -> Path:
-    """A folder with the next release."""
+    """Return a directory that contains the simulated next release."""
     package = tmp_path / "coterie"
     unused = shutil.ignore_patterns("__pycache__", "README.md", "sim", "bench")
     shutil.copytree(Path(coterie.__file__).parent, package, ignore=unused)
@@ -66,25 +71,53 @@ def later(tmp_path: Path) -> Path:
     return tmp_path
 
 
-FORMER = "93845ed"
-"""The commit of the previous release."""
+PREVIOUS_RELEASE = "93845ed"
+
+
+RELEASE_WITHOUT_KEYRING = "f59b494"
+"""Release 0.2.0, whose members cannot rotate the cluster secret."""
+
+
+def extract_release(commit: str, packages: list[str], directory: Path, entry_point: str) -> None:
+    """Extract `packages` as of `commit` into `directory`, or skip the test without Git history.
+
+    `Agent` runs `coterie.cli.child_agent`, which had another name in earlier releases. That module
+    is therefore added as an alias for the release's `entry_point`.
+    """
+    command = ["git", "archive", commit, *packages]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if result.returncode:
+        pytest.skip("the Git history is not available")
+    with tarfile.open(fileobj=BytesIO(result.stdout)) as archive:
+        archive.extractall(directory, filter="data")
+    (directory / "coterie/cli").mkdir(exist_ok=True)
+    program = f"import runpy\nrunpy.run_module({entry_point!r}, run_name='__main__')\n"
+    (directory / "coterie/cli/child_agent.py").write_text(program)
 
 
 @pytest.fixture
-def former(tmp_path: Path) -> Path:
-    """A folder with that release."""
-    line = ["git", "archive", FORMER, "coterie", "crdt", "gossip", "node", "agent", "cli"]
-    done = subprocess.run(line, cwd=ROOT, capture_output=True, check=False)
-    if done.returncode:
-        pytest.skip("there is no history here")
-    with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
-        archive.extractall(tmp_path, filter="data")
+def previous_release(tmp_path: Path) -> Path:
+    """Return a directory that contains the previous release."""
+    packages = ["coterie", "crdt", "gossip", "node", "agent", "cli"]
+    extract_release(PREVIOUS_RELEASE, packages, tmp_path, "coterie.cli.tethered")
     return tmp_path
 
 
 @pytest.fixture
+def release_without_keyring(tmp_path: Path) -> Path:
+    """Return a directory that contains release 0.2.0 and its HTTP server."""
+    directory = tmp_path / "release"
+    packages = ["coterie", "crdt", "gossip", "node"]
+    extract_release(RELEASE_WITHOUT_KEYRING, packages, directory, "coterie.node.daemon.tethered")
+    # Its agent needs an HTTP server that this release no longer depends on.
+    install = [sys.executable, "-m", "pip", "install", "-qq", "--target", str(directory)]
+    subprocess.run([*install, "hypercorn==0.18.0"], check=True)
+    return directory
+
+
+@pytest.fixture
 def agents(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Agent]]:
-    # A forked agent would ignore PYTHONPATH, and run this release.
+    # A forked agent would ignore PYTHONPATH and run this release.
     monkeypatch.setattr("coterie.cli.demo.cluster.started", started_anew)
     cluster = Cluster("abc")
     try:
@@ -94,57 +127,58 @@ def agents(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Agent]]:
 
 
 class Writer(threading.Thread):
-    """Writes to one agent after the other, as long as it is not told to end."""
+    """Writes to the agents in round-robin order until `stop` is set."""
 
     def __init__(self, agents: list[Agent]) -> None:
         super().__init__()
         self.agents = agents
-        self.ended = threading.Event()
+        self.stop = threading.Event()
         self.acknowledged: dict[str, int] = {}
 
     def run(self) -> None:
-        """Put entries into a map, and note which were acknowledged."""
+        """Put entries into a map, and record which writes were acknowledged."""
         number = 0
-        while not self.ended.wait(0.005):
+        while not self.stop.wait(0.005):
             number += 1
             agent = self.agents[number % len(self.agents)]
             with Client(agent.http) as client:
                 try:
                     client.request("PUT", "v1", "maps", "kept", f"{number}", body=f"{number}")
                 except (AgentUnreachableError, AgentProblemError):
-                    continue  # it leaves, or is not there
+                    # The agent is leaving or is down.
+                    continue
             self.acknowledged[f"{number}"] = number
 
 
-def is_ready(agent: Agent) -> bool:
+def is_serving(agent: Agent) -> bool:
     try:
         return agent.is_ready() and agent.client.get("readyz")["status"] == "ready"
     except (AgentUnreachableError, AgentProblemError):
         return False
 
 
-def unknown(agent: Agent) -> int:
-    """The messages of a later release that an agent has passed over."""
+def unknown_messages(agent: Agent) -> int:
+    """Return the number of messages that `agent` has dropped because their type is unknown."""
     view = agent.view()
     return 0 if view is None else int(view.statistics["dropped"].get("unknown", 0))
 
 
 def restart(agent: Agent, agents: list[Agent], writer: Writer) -> None:
-    """Replace one agent, and go on when writes have gone through it."""
+    """Restart `agent`, and wait until it has accepted some writes."""
     agent.end()
     agent.wait(20)
-    assert agent.pid is None, f"{agent.name} does not end"
+    assert agent.pid is None, f"{agent.name} did not exit"
     agent.start(join=[other.gossip for other in agents if other is not agent])
-    until(lambda: is_ready(agent))
+    until(lambda: is_serving(agent))
     before = len(writer.acknowledged)
     until(lambda: len(writer.acknowledged) > before + 20)
 
 
-def check(agents: list[Agent], writer: Writer) -> None:
-    """Nothing was lost, and nobody was taken for failed."""
-    written, kept = writer.acknowledged.copy(), ("v1", "maps", "kept")
+def assert_healthy(agents: list[Agent], writer: Writer) -> None:
+    """Assert that no acknowledged write was lost and that no member was ever suspected."""
+    written, path = writer.acknowledged.copy(), ("v1", "maps", "kept")
     for agent in agents:
-        until(lambda agent=agent: written.items() <= agent.client.get(*kept)["value"].items())
+        until(lambda agent=agent: written.items() <= agent.client.get(*path)["value"].items())
         log = agent.log.read_text()
         assert "MemberFailed" not in log
         assert "MemberSuspected" not in log
@@ -154,26 +188,26 @@ def check(agents: list[Agent], writer: Writer) -> None:
 
 
 @pytest.mark.long
-def test_an_upgrade_and_new_secrets_lose_no_write(
-    agents: list[Agent], former: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_upgrade_rollback_and_secret_rotation_lose_no_writes(
+    agents: list[Agent], previous_release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(former))
+        patch.setenv("PYTHONPATH", str(previous_release))
         for agent in agents:
             agent.start(join=[other.gossip for other in agents if other.gossip])
-            until(lambda agent=agent: is_ready(agent))
+            until(lambda agent=agent: is_serving(agent))
     writer = Writer(agents)
     writer.start()
     one, secret = agents[0], agents[0].directory / "secret"
     (tmp_path / "new").write_text(new_secret())
     try:
-        for release in None, former, None:
+        for release in None, previous_release, None:
             for agent in agents:
                 with monkeypatch.context() as patch:
                     if release is not None:
                         patch.setenv("PYTHONPATH", str(release))
                     restart(agent, agents, writer)
-        check(agents, writer)
+        assert_healthy(agents, writer)
 
         assert main(["keys", "add", str(tmp_path / "new"), "--agent", one.http]) == 0
         secret.write_text((tmp_path / "new").read_text())
@@ -184,18 +218,50 @@ def test_an_upgrade_and_new_secrets_lose_no_write(
         assert main(["keys", "remove", old["id"], "--agent", one.http]) == 0
         restart(one, agents, writer)
     finally:
-        writer.ended.set()
+        writer.stop.set()
         writer.join()
-    check(agents, writer)
+    assert_healthy(agents, writer)
 
 
 @pytest.mark.long
-def test_members_of_two_releases_replace_each_other_one_by_one(
+def test_keys_add_is_rejected_while_a_member_without_keyring_runs(
+    agents: list[Agent],
+    release_without_keyring: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """A member of release 0.2.0 cannot learn a new secret, so a rotation would cut it off."""
+    first, _, old = agents
+    for agent in agents:
+        with monkeypatch.context() as patch:
+            if agent is old:
+                patch.setenv("PYTHONPATH", str(release_without_keyring))
+            agent.start(join=[other.gossip for other in agents if other.gossip])
+        until(lambda agent=agent: is_serving(agent))
+    all_alive = dict.fromkeys("abc", "alive")
+    until(lambda: (view := first.view()) is not None and view.states == all_alive)
+    (tmp_path / "new").write_text(new_secret())
+    add_key = ["keys", "add", str(tmp_path / "new"), "--agent", first.http]
+    assert main(add_key) == 1
+    assert "run an earlier release" in capsys.readouterr().err
+    assert len(first.client.get("v1", "keys")["keys"]) == 1
+
+    old.end()
+    old.wait(20)
+    old.start(join=[first.gossip])
+    until(lambda: is_serving(old))
+    until(lambda: (view := first.view()) is not None and view.states == all_alive)
+    assert main(add_key) == 0
+
+
+@pytest.mark.long
+def test_rolling_upgrade_to_next_release_and_back_loses_no_writes(
     agents: list[Agent], later: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for agent in agents:
         agent.start(join=[other.gossip for other in agents if other.gossip])
-        until(lambda agent=agent: is_ready(agent))
+        until(lambda agent=agent: is_serving(agent))
     writer = Writer(agents)
     writer.start()
     try:
@@ -205,10 +271,11 @@ def test_members_of_two_releases_replace_each_other_one_by_one(
                     patch.setenv("PYTHONPATH", str(later))
                 for agent in agents:
                     restart(agent, agents, writer)
-                    if agent is not agents[2]:  # the two releases share the cluster now
+                    # Until the last agent restarts, the cluster contains both releases.
+                    if agent is not agents[2]:
                         old = agents[2] if upgrades else agents[0]
-                        until(lambda old=old: unknown(old) > 0)
+                        until(lambda old=old: unknown_messages(old) > 0)
     finally:
-        writer.ended.set()
+        writer.stop.set()
         writer.join()
-    check(agents, writer)
+    assert_healthy(agents, writer)

@@ -1,4 +1,4 @@
-"""A headless Chromium, driven through its DevTools protocol."""
+"""Drives a headless Chromium through the DevTools protocol."""
 
 import base64
 import json
@@ -21,27 +21,27 @@ FLAGS = (
     "--remote-debugging-port=0"
 ).split()
 
-ELSEWHERE = "--host-resolver-rules=MAP elsewhere.test 127.0.0.1"
-"""Another machine, as far as the browser knows."""
+REMOTE_HOST_FLAG = "--host-resolver-rules=MAP elsewhere.test 127.0.0.1"
+"""Makes the browser treat `elsewhere.test` as a remote host, although it resolves to loopback."""
 
 needs_browser = pytest.mark.needs("chromium")
 
 
 @contextmanager
-def browser(folder):
-    """A browser with an empty profile in this folder; it gives its `Browser`."""
+def browser(directory):
+    """Start Chromium with an empty profile in `directory`, and yield a `Browser`."""
     flags = [
         *FLAGS,
-        ELSEWHERE,
+        REMOTE_HOST_FLAG,
         *(["--no-sandbox"] if os.geteuid() == 0 else []),
-        f"--user-data-dir={folder}",
+        f"--user-data-dir={directory}",
     ]
-    told = folder / "DevToolsActivePort"
-    with (folder / "log").open("wb") as log:
+    port_file = directory / "DevToolsActivePort"
+    with (directory / "log").open("wb") as log:
         process = subprocess.Popen([CHROMIUM, *flags, "about:blank"], stdout=log, stderr=log)
     try:
-        until(lambda: told.exists() and told.read_text().count("\n"))
-        port, path = told.read_text().split()
+        until(lambda: port_file.exists() and port_file.read_text().count("\n"))
+        port, path = port_file.read_text().split()
         with connect(f"ws://127.0.0.1:{port}{path}", max_size=None, proxy=None) as socket:
             yield Browser(socket)
     finally:
@@ -50,40 +50,40 @@ def browser(folder):
 
 
 class Browser:
-    """Sends commands, and keeps what the pages complain of."""
+    """A DevTools connection that also collects the pages' exceptions and log entries."""
 
     def __init__(self, socket):
         self.socket = socket
-        self.number = 0
-        self.complaints = []
+        self.last_id = 0
+        self.console_errors = []
 
     def command(self, method, session=None, **parameters):
-        """The result of a command."""
-        self.number += 1
-        message = {"id": self.number, "method": method, "params": parameters}
+        """Send a DevTools command and return its result."""
+        self.last_id += 1
+        message = {"id": self.last_id, "method": method, "params": parameters}
         self.socket.send(json.dumps(message | ({"sessionId": session} if session else {})))
         while True:
-            answer = json.loads(self.socket.recv(timeout=30))
-            if answer.get("id") == self.number:
-                assert "error" not in answer, answer
-                return answer["result"]
-            if answer.get("method") in ("Runtime.exceptionThrown", "Log.entryAdded"):
-                self.complaints.append(answer["params"])
+            response = json.loads(self.socket.recv(timeout=30))
+            if response.get("id") == self.last_id:
+                assert "error" not in response, response
+                return response["result"]
+            if response.get("method") in ("Runtime.exceptionThrown", "Log.entryAdded"):
+                self.console_errors.append(response["params"])
 
     def open(self, url, width=1440, height=960, theme="light"):
-        """A tab with this page."""
+        """Open `url` in a new tab."""
         target = self.command("Target.createTarget", url="about:blank")["targetId"]
         session = self.command("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
         tab = Tab(self, target, session)
         for domain in ("Runtime", "Log", "Page"):
             tab.command(f"{domain}.enable")
-        tab.show(width, height, theme)
+        tab.set_viewport(width, height, theme)
         tab.command("Page.navigate", url=url)
         return tab
 
 
 class Tab:
-    """One page, as a person uses it."""
+    """A browser tab, with methods that imitate a user."""
 
     def __init__(self, browser, target, session):
         self.browser = browser
@@ -91,42 +91,41 @@ class Tab:
         self.session = session
 
     def command(self, method, **parameters):
-        """The result of a command to this page."""
         return self.browser.command(method, self.session, **parameters)
 
     def close(self):
-        """Close it."""
         self.browser.command("Target.closeTarget", targetId=self.target)
 
-    def show(self, width, height, theme="light"):
-        """Have a window of this size."""
+    def set_viewport(self, width, height, theme="light"):
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.command("Emulation.setDeviceMetricsOverride", **size)
         scheme = {"name": "prefers-color-scheme", "value": theme}
         self.command("Emulation.setEmulatedMedia", features=[scheme])
 
     def value(self, script):
-        """What an expression gives in the page."""
+        """Evaluate the JavaScript expression `script` in the page and return its value."""
         arguments = {"expression": script, "awaitPromise": True, "returnByValue": True}
-        done = self.command("Runtime.evaluate", **arguments)
-        assert "exceptionDetails" not in done, done["exceptionDetails"]
-        return done["result"].get("value")
+        result = self.command("Runtime.evaluate", **arguments)
+        assert "exceptionDetails" not in result, result["exceptionDetails"]
+        return result["result"].get("value")
 
     def text(self, selector="body"):
-        """What a reader sees of an element; empty when there is none."""
+        """Return the visible text of an element, or "" if there is no such element."""
         find = f"document.querySelector({json.dumps(selector)})"
-        return self.value(f"{find}?.innerText ?? {find}?.textContent ?? ''")  # drawings lack one
+        # SVG elements have no innerText.
+        return self.value(f"{find}?.innerText ?? {find}?.textContent ?? ''")
 
-    def sees(self, text, selector="body", seconds=30):
-        """Wait until an element shows this text."""
+    def wait_for_text(self, text, selector="body", seconds=30):
         deadline = time.monotonic() + seconds
         while text not in (shown := self.text(selector)):
             assert time.monotonic() < deadline, f"no {text!r} in {selector}: {shown}"
             time.sleep(0.02)
 
     def click(self, selector, text=""):
-        """Click at the middle of the first such element that has this text, once it is there,
-        stands still, and is not covered; again, if the page has moved it meanwhile.
+        """Click the center of the first element that matches `selector` and contains `text`.
+
+        Wait until the element exists, has stopped moving and is not covered. Retry if the click
+        misses because the layout changed.
         """
         find = f"""new Promise((done) => {{
             window.isHit = false;
@@ -152,9 +151,9 @@ class Tab:
         }})"""
 
         def hit():
-            if (place := self.value(find)) is None:
+            if (point := self.value(find)) is None:
                 return False
-            x, y = place
+            x, y = point
             for kind in ("mousePressed", "mouseReleased"):
                 self.command(
                     "Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1
@@ -164,17 +163,16 @@ class Tab:
         until(hit, 20)
 
     def write(self, text):
-        """Type into what has the focus."""
+        """Type `text` into the focused element."""
         self.command("Input.insertText", text=text)
 
     def press(self, key, code=0):
-        """Press a key."""
         text = {"text": "\r" if key == "Enter" else key} if key == "Enter" or len(key) == 1 else {}
         for kind in ("keyDown", "keyUp"):
             self.command(
                 "Input.dispatchKeyEvent", type=kind, key=key, windowsVirtualKeyCode=code, **text
             )
 
-    def picture(self, path):
-        """Save what is to be seen as a PNG file."""
+    def screenshot(self, path):
+        """Save the viewport as a PNG file."""
         path.write_bytes(base64.b64decode(self.command("Page.captureScreenshot")["data"]))

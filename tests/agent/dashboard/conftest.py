@@ -1,4 +1,4 @@
-"""One browser and three agents for all tests of a module."""
+"""A browser and a three-agent cluster, shared by the tests of a module."""
 
 import pytest
 
@@ -14,10 +14,10 @@ def chromium(tmp_path_factory):
 
 
 @pytest.fixture
-def complaints(chromium):
-    """What pages complain of during the test; mostly it has to stay empty."""
-    chromium.complaints.clear()
-    return chromium.complaints
+def console_errors(chromium):
+    """Collect the browser's errors during the test. Most tests expect none."""
+    chromium.console_errors.clear()
+    return chromium.console_errors
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""The files of the page."""
+"""Tests for the dashboard's static files."""
 
 import re
 from hashlib import sha256
@@ -10,7 +10,7 @@ from coterie.agent.http.dashboard import FOLDER
 from tests.agent.http.served import served
 
 
-def test_vendored_files_are_as_they_were_released():
+def test_vendored_files_match_their_recorded_hashes():
     vendor = FOLDER / "vendor"
     rows = re.findall(
         r"^\| `(\S+)` \|.*\((\S+)\) \| `(\w+)` \|$",
@@ -18,12 +18,12 @@ def test_vendored_files_are_as_they_were_released():
         re.MULTILINE,
     )
     assert {name for name, *_ in rows} == {path.name for path in vendor.glob("*.mjs")}
-    for name, licence, digest in rows:
+    for name, license_file, digest in rows:
         assert sha256((vendor / name).read_bytes()).hexdigest() == digest, name
-        assert (vendor / licence).stat().st_size > 1000
+        assert (vendor / license_file).stat().st_size > 1000
 
 
-def test_nothing_is_loaded_from_elsewhere_or_written_into_the_page():
+def test_dashboard_has_no_external_resources_or_inline_code():
     for path in [*FOLDER.glob("*.js"), *FOLDER.glob("*.css"), *FOLDER.glob("*.html")]:
         text = path.read_text()
         assert not re.search(
@@ -31,11 +31,11 @@ def test_nothing_is_loaded_from_elsewhere_or_written_into_the_page():
         ), path
 
 
-async def test_a_browser_is_told_how_to_treat_them():
-    async with served() as place:
+async def test_static_files_have_correct_content_type_csp_and_etag():
+    async with served() as address:
 
         def check():
-            connection = HTTPConnection(place, timeout=20)
+            connection = HTTPConnection(address, timeout=20)
 
             def get(target, **headers):
                 connection.request("GET", target, headers=headers)
@@ -55,7 +55,7 @@ async def test_a_browser_is_told_how_to_treat_them():
                 )
                 assert (status, headers["content-type"].partition(";")[0]) == (200, kind)
                 assert get(f"/{target}", **{"If-None-Match": headers["etag"]})[::2] == (304, b"")
-            for target in ("nothing.js", "vendor", "vendor/README.md", "../http/entrance.py"):
+            for target in ("nothing.js", "vendor", "vendor/README.md", "../http/dashboard.py"):
                 assert get(f"/dashboard/{target}")[0] == 404
             connection.close()
 

@@ -1,4 +1,4 @@
-"""What the doctor finds at nodes that answer."""
+"""Tests for the checks that `coterie doctor` runs inside a live node."""
 
 import logging
 import math
@@ -10,54 +10,54 @@ from datetime import datetime
 import pytest
 import trio
 
-from coterie.agent.diagnosis import doctor as checkup
-from coterie.agent.diagnosis import findings
+from coterie.agent.diagnosis import doctor, findings
 from coterie.agent.diagnosis.doctor import examine
-from coterie.agent.process.log_format import Past, RecentEvents
+from coterie.agent.process.log_format import LoggedEvent, RecentEvents
 from coterie.gossip import Address
-from coterie.gossip.effects import QuorumView
+from coterie.gossip.effects import QuorumView, Trouble
 from coterie.node import Node
 from coterie.node.diagnosis.process_stats import VITALS, vitals
 from coterie.node.driver import clock
 from coterie.node.log_events import log_event
 from coterie.node.system import Machine, place
+from coterie.node.warning_messages import sentence
 from tests.node.test_node import config, until
 
 SECOND = 1_000_000_000
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch):
-    """A busy machine is no finding here, and neither is the log of other tests."""
-    monkeypatch.setattr(checkup, "RECENT", RecentEvents())
-    for name in ("LAG_SECONDS", "SYNC_SECONDS"):
-        monkeypatch.setattr(checkup, name, math.inf)
-    monkeypatch.setattr(checkup, "ANSWER_SECONDS", 0.5)
+def relaxed_thresholds(monkeypatch):
+    """Prevent findings that are caused by a busy host or by the log output of other tests."""
+    monkeypatch.setattr(doctor, "RECENT", RecentEvents())
+    for name in ("MAX_LOOP_LAG_SECONDS", "MAX_FSYNC_SECONDS"):
+        monkeypatch.setattr(doctor, name, math.inf)
+    monkeypatch.setattr(doctor, "QUERY_TIMEOUT_SECONDS", 0.5)
 
 
-def answering(node, ahead=0):
-    """Have a node tell its vitals, as agents do, with a clock that is so many seconds ahead."""
+def serve_stats(node, ahead=0):
+    """Make `node` respond to stats queries like an agent, with its clock `ahead` seconds fast."""
 
     def answer(question):
-        found = vitals(node._started(), question.payload)
-        return found | {"clock": found["clock"] + ahead * SECOND}
+        stats = vitals(node._started(), question.payload)
+        return stats | {"clock": stats["clock"] + ahead * SECOND}
 
     node.answer(VITALS, answer)
 
 
-async def found(node, check):
-    """What the doctor says of one thing."""
+async def findings_of(node, check):
+    """Run the doctor on `node` and return the messages of the findings for `check`."""
     content = await examine(node)
     return [each["what"] for each in content["findings"] if each["check"] == check]
 
 
-async def test_a_healthy_cluster_has_no_findings(tmp_path):
+async def test_healthy_cluster_has_no_findings(tmp_path):
     async with (
         Node(config("one", data_dir=tmp_path)) as one,
         Node(config("two", join=[str(one.address)])) as two,
     ):
-        answering(one)
-        answering(two)
+        serve_stats(one)
+        serve_stats(two)
         await until(lambda: one.readiness.ready and two.readiness.ready)
         content = await examine(one)
     assert content["findings"] == []
@@ -65,144 +65,150 @@ async def test_a_healthy_cluster_has_no_findings(tmp_path):
     assert content["measured"]["disk_sync"] > 0
 
 
-async def test_a_clock_that_differs_is_named():
+async def test_clock_skew_is_attributed_to_the_minority():
     async with (
         Node(config("one")) as one,
         Node(config("two", join=[str(one.address)])) as two,
         Node(config("three", join=[str(one.address)])) as three,
     ):
-        answering(one)
-        answering(two)
-        answering(three, ahead=30)
+        serve_stats(one)
+        serve_stats(two)
+        serve_stats(three, ahead=30)
         await until(lambda: len(one.members()) == len(two.members()) == 3)
-        assert await found(one, "clock") == ["that of three is 30.0 s ahead of this machine's"]
-        answering(two, ahead=30)
-        assert await found(one, "clock") == ["this machine's clock is 30.0 s behind the others"]
+        assert await findings_of(one, "clock") == [
+            "the clock of three is 30.0 s ahead of this host's"
+        ]
+        serve_stats(two, ahead=30)
+        assert await findings_of(one, "clock") == ["this host's clock is 30.0 s behind the others"]
 
 
-async def test_a_link_that_is_down_is_named_with_the_address():
+async def test_broken_link_is_reported_with_the_address():
     async with (
         Node(config("one", fault_injection=True)) as one,
         Node(config("two", join=[str(one.address)])) as two,
         Node(config("three", join=[str(one.address)])) as three,
     ):
         for node in (one, two, three):
-            answering(node)
+            serve_stats(node)
         await until(lambda: len(one.members()) == len(two.members()) == len(three.members()) == 3)
         one.block([two.address])
         await until(lambda: "two" in one._peer.unreached() and "one" in two._peer.unreached())
-        assert await found(one, "address") == [
+        assert await findings_of(one, "address") == [
             "this agent cannot reach two",
             f"two cannot reach this agent at {one.address}",
         ]
-        assert await found(three, "address") == ["2 links between others are down"]
-        one.block([])  # so that all leave at once
+        assert await findings_of(three, "address") == ["2 links between other members are down"]
+        # Heal the partition so that the nodes can leave quickly.
+        one.block([])
 
 
-async def test_large_datagrams_that_are_lost_are_noticed():
-    class Link(socket.socket):
-        """It drops large datagrams without a word."""
+async def test_loss_of_large_datagrams_is_reported():
+    class LowMtuSocket(socket.socket):
+        """A socket that silently drops large datagrams."""
 
         def sendto(self, data, to):
             return len(data) if len(data) > 750 else super().sendto(data, to)
 
-    class Narrow(Machine):
+    class LowMtuSystem(Machine):
         def listen(self, address):
             sock, reached = super().listen(address)
-            link = Link(sock.family, sock.type, fileno=sock.detach())
+            link = LowMtuSocket(sock.family, sock.type, fileno=sock.detach())
             link.setblocking(False)
             return link, reached
 
-    place(lambda settings: Narrow() if settings.name == "narrow" else Machine())
+    place(lambda settings: LowMtuSystem() if settings.name == "narrow" else Machine())
     async with (
         Node(config("one")) as one,
         Node(config("narrow", join=[str(one.address)])) as narrow,
     ):
-        answering(one)
-        answering(narrow)
+        serve_stats(one)
+        serve_stats(narrow)
         await until(lambda: one.readiness.ready and narrow.readiness.ready)
-        (what,) = await found(one, "datagrams")
+        (what,) = await findings_of(one, "datagrams")
     assert what == "large datagrams are lost between this agent and narrow"
 
 
-async def test_who_sends_what_cannot_be_read_is_named():
+async def test_member_with_wrong_secret_is_reported_with_datagram_count():
     log = logging.getLogger("coterie")
-    log.addHandler(checkup.RECENT)
+    log.addHandler(doctor.RECENT)
     try:
         async with Node(config("one", secret="a" * 64)) as one:
             async with Node(config("two", secret="b" * 64, join=[str(one.address)])) as two:
-                sentence = f"what {two.address} sends cannot be read here"
+                warning = sentence(Trouble("unreadable", two.address, "")).text
                 await until(
-                    lambda: any(sentence in past.message for past in checkup.RECENT.since(0))
+                    lambda: any(warning in logged.message for logged in doctor.RECENT.since(0))
                 )
             content = await examine(one)
-        said = [each["what"] for each in content["findings"] if each["check"] == "secret.differs"]
-        assert any(sentence in each and re.search(r" datagrams?\)$", each) for each in said)
-        assert "datagrams" not in {each["check"] for each in content["findings"]}  # not twice
+        messages = [
+            each["what"] for each in content["findings"] if each["check"] == "secret.differs"
+        ]
+        assert any(warning in each and re.search(r" datagrams?\)$", each) for each in messages)
+        # The source must not be reported a second time.
+        assert "datagrams" not in {each["check"] for each in content["findings"]}
     finally:
-        log.removeHandler(checkup.RECENT)
+        log.removeHandler(doctor.RECENT)
 
 
-async def test_datagrams_that_do_not_open_are_counted_for_each_source():
+async def test_undecryptable_datagrams_are_counted_per_source():
     async with Node(config("one")) as one:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
-            stranger.bind(("127.0.0.1", 0))
-            source = "{}:{}".format(*stranger.getsockname())
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
+            sender.bind(("127.0.0.1", 0))
+            source = "{}:{}".format(*sender.getsockname())
             for _ in range(3):
-                stranger.sendto(b"hello", one.address)
+                sender.sendto(b"hello", one.address)
             await until(lambda: one.statistics().dropped == {"size": 3})
         content = await examine(one)
     (what,) = [each["what"] for each in content["findings"] if each["check"] == "datagrams"]
-    assert re.fullmatch(rf"3 from {source} do not open, the last \d+ s ago", what)
-    (told,) = content["measured"]["unopened"]
-    assert (told["address"], told["datagrams"]) == (source, 3)
-    assert 0 <= time.time() - datetime.fromisoformat(told["last"]).timestamp() < 60
+    assert re.fullmatch(rf"cannot decrypt 3 datagrams from {source}, most recently \d+ s ago", what)
+    (measured,) = content["measured"]["unopened"]
+    assert (measured["address"], measured["datagrams"]) == (source, 3)
+    assert 0 <= time.time() - datetime.fromisoformat(measured["last"]).timestamp() < 60
 
 
-async def test_of_many_sources_some_are_named():
-    """Those that are long silent are measured, and no finding."""
+async def test_number_of_reported_sources_is_limited():
+    """Sources that have been quiet for a long time appear only in the measurements."""
     async with Node(config("one")) as one:
-        long_ago = clock() - round(checkup.LATELY * SECOND)
+        long_ago = clock() - round(doctor.RECENT_WINDOW_SECONDS * SECOND)
         for number in range(12):
             source = Address(f"127.0.1.{number}", 9)
             one._started()._inbox.unopened.count(source, long_ago if number < 2 else clock())
         content = await examine(one)
-    said = [each["what"] for each in content["findings"] if each["check"] == "datagrams"]
-    assert len(said) == checkup.SOURCES_NAMED + 1
-    assert said[-1] == "those of 2 other hosts do not open either"
+    messages = [each["what"] for each in content["findings"] if each["check"] == "datagrams"]
+    assert len(messages) == doctor.MAX_LISTED_SOURCES + 1
+    assert messages[-1] == "cannot decrypt datagrams from 2 more hosts"
     assert len(content["measured"]["unopened"]) == 12
 
 
-async def test_a_slow_disk_without_room_and_few_files(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkup, "SYNC_SECONDS", 0)
+async def test_slow_disk_full_disk_and_low_file_limit_are_reported(tmp_path, monkeypatch):
+    monkeypatch.setattr(doctor, "MAX_FSYNC_SECONDS", 0)
     monkeypatch.setattr(findings, "FREE_BYTES_MIN", 2**80)
-    monkeypatch.setattr(checkup, "FILES_MIN", 2**62)
+    monkeypatch.setattr(doctor, "MIN_FILE_LIMIT", 2**62)
     async with Node(config("one", data_dir=tmp_path)) as one:
         content = await examine(one)
-    told = [each for each in content["findings"] if each["check"] in ("disk", "files")]
-    assert [finding["check"] for finding in told] == ["disk", "disk", "files"]
-    assert all(finding["remedy"] for finding in told)
+    reported = [each for each in content["findings"] if each["check"] in ("disk", "files")]
+    assert [finding["check"] for finding in reported] == ["disk", "disk", "files"]
+    assert all(finding["remedy"] for finding in reported)
 
 
-async def test_a_majority_that_is_back_is_no_finding(monkeypatch):
-    """The state of the quorum view follows five seconds later."""
+async def test_recovered_majority_is_not_reported(monkeypatch):
+    """Ignore a stale quorum state, which lags the member count by five seconds."""
     async with Node(config("one")) as one:
-        for present, sentences in ((3, []), (1, ["this agent sees 1 of 3 expected members"])):
+        for present, expected in ((3, []), (1, ["this agent sees 1 of 3 expected members"])):
             view = QuorumView("minority", present, 3, ("two", "three")[: 3 - present])
             monkeypatch.setattr(Node, "quorum", property(lambda _, view=view: view))
-            assert await found(one, "members") == sentences
+            assert await findings_of(one, "members") == expected
 
 
-async def test_a_trouble_of_the_log_has_its_age():
+async def test_logged_warning_is_reported_with_its_age():
     record = logging.makeLogRecord({"msg": "%s has no settings", "args": ("a.toml",)})
     vars(record).update(log_event("settings.empty", "path"))
     record.levelno, record.created = logging.WARNING, record.created - 180
-    checkup.RECENT.emit(record)
+    doctor.RECENT.emit(record)
     async with Node(config("one")) as one:
-        assert await found(one, "settings.empty") == ["3 min ago: a.toml has no settings"]
+        assert await findings_of(one, "settings.empty") == ["3 min ago: a.toml has no settings"]
 
 
-async def test_services_that_are_not_well_are_named(monkeypatch):
+async def test_unhealthy_services_are_reported(monkeypatch):
     async with Node(config("one")) as one:
         await until(lambda: one.readiness.ready)
         two = Node(config("two", join=[str(one.address)]))
@@ -212,30 +218,34 @@ async def test_services_that_are_not_well_are_named(monkeypatch):
             one.services.register("billing", port=80, check={"ttl": "1h"})
             one.services.report("service:billing", "critical", "the queue is full")
             await until(lambda: one.services.healthy("orders"))
-            assert await found(one, "services") == [
-                "billing has no healthy instance, of 1 (the queue is full)"
+            assert await findings_of(one, "services") == [
+                "billing has no healthy instance out of 1 (the queue is full)"
             ]
             one.services.report("service:billing", "Passing", "")
-            assert await found(one, "services") == []
-            monkeypatch.setattr(two, "leave", trio.lowlevel.checkpoint)  # as if it was killed
+            assert await findings_of(one, "services") == []
+            # Skip the graceful leave, as if the process had been killed.
+            monkeypatch.setattr(two, "leave", trio.lowlevel.checkpoint)
         await until(lambda: not one.services.healthy("orders"))
-        assert await found(one, "services") == [
-            "orders has no healthy instance, of 1 (two has failed, and runs no checks)",
-            "two has failed, and nothing runs its checks: of orders",
+        assert await findings_of(one, "services") == [
+            "orders has no healthy instance out of 1 (two has failed, and runs no checks)",
+            "two has failed, so its checks are not running for: orders",
         ]
 
 
-async def test_one_wrong_secret_is_one_finding(monkeypatch):
-    said = [
-        "10.0.0.9:7847 answers, and cannot read what this node sends",
-        "what 10.0.0.9:7847 sends cannot be read here",
-        "what 10.0.0.9:50000 sends cannot be read here",
+async def test_secret_mismatch_warnings_for_one_host_are_merged(monkeypatch):
+    kinds = ["unread", "unreadable", "unreadable"]
+    addresses = ["10.0.0.9:7847", "10.0.0.9:7847", "10.0.0.9:50000"]
+    messages = [
+        sentence(Trouble(kind, Address.parse(address), "")).text
+        for kind, address in zip(kinds, addresses, strict=True)
     ]
-    past = [
-        Past(time.time(), logging.WARNING, "secret.differs", text, {"address": place}, "", ())
-        for text, place in zip(said, ["10.0.0.9:7847"] * 2 + ["10.0.0.9:50000"], strict=True)
+    logged = [
+        LoggedEvent(
+            time.time(), logging.WARNING, "secret.differs", text, {"address": address}, "", ()
+        )
+        for text, address in zip(messages, addresses, strict=True)
     ]
-    monkeypatch.setattr(checkup.RECENT, "since", lambda *_: past)
+    monkeypatch.setattr(doctor.RECENT, "since", lambda *_: logged)
     async with Node(config("one")) as one:
-        (finding,) = await found(one, "secret.differs")
-        assert finding.partition(" s ago: ")[2] == said[1]
+        (finding,) = await findings_of(one, "secret.differs")
+        assert finding.partition(" s ago: ")[2] == messages[1]

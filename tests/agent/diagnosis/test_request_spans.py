@@ -1,4 +1,4 @@
-"""The spans of requests have what OpenTelemetry's conventions ask for, and nothing of the data."""
+"""Tests that request spans follow the OpenTelemetry conventions and contain no user data."""
 
 import http.client
 
@@ -20,7 +20,7 @@ COUNTERS = "/v1/counters/{name}"
 
 @pytest.fixture
 def spans(monkeypatch):
-    """All spans so far, by their names."""
+    """Return a function that returns the finished spans, keyed by name."""
     provider, exporter = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(agent_traces, "tracer", provider.get_tracer("test"))
@@ -57,25 +57,25 @@ def spans(monkeypatch):
         ("GET", "/v1/maps/ann/", "GET", {"url.path": "/{path}"}),
     ],
 )
-async def test_a_request_has_a_span_by_the_conventions(spans, method, target, name, attributes):
-    def ask(place):
-        connection = http.client.HTTPConnection(place, timeout=20)
+async def test_request_span_follows_semantic_conventions(spans, method, target, name, attributes):
+    def fetch(address):
+        connection = http.client.HTTPConnection(address, timeout=20)
         connection.request(method, target, '{"increment": 1}', {"User-Agent": "test"})
         response = connection.getresponse()
         response.read()
         connection.close()
         return response.status
 
-    async with served(traces=True) as place:
-        status = await trio.to_thread.run_sync(ask, place)
+    async with served(traces=True) as address:
+        status = await trio.to_thread.run_sync(fetch, address)
     span = spans()[name]
-    usual = {"http.request.method": method, "url.scheme": "http"}
-    assert dict(span.attributes) == usual | {"http.response.status_code": status} | attributes
+    common = {"http.request.method": method, "url.scheme": "http"}
+    assert dict(span.attributes) == common | {"http.response.status_code": status} | attributes
     assert span.status.is_ok == ("error.type" not in attributes)
     assert "ann" not in span.to_json()
 
 
-async def test_a_call_that_the_agent_fails_is_an_error(spans):
+async def test_only_grpc_server_errors_mark_span_as_failed(spans):
     def call(agent):
         change = v1.Change(name="ann", counter={"increment": 1})
         late = v1.WriteRequest(changes=[change], acks="2", timeout_seconds=0.01)
@@ -95,17 +95,17 @@ async def test_a_call_that_the_agent_fails_is_an_error(spans):
     }
 
 
-async def test_an_exception_that_ends_an_answer_is_not_quoted(spans):
+async def test_span_records_exception_type_but_not_message(spans):
     async def app(_scope, _receive, send):
         await send({"type": "http.response.start", "status": 200, "headers": []})
         raise KeyError("ann")
 
-    async def nothing(*_):
+    async def noop(*_):
         await trio.lowlevel.checkpoint()
 
     request = {"type": "http", "method": "GET", "path": "/ann", "scheme": "https", "headers": []}
     with pytest.raises(KeyError):
-        await agent_traces.traced(app)(request, nothing, nothing)
+        await agent_traces.traced(app)(request, noop, noop)
     span = spans()["GET"]
     assert (span.attributes["error.type"], span.attributes["url.scheme"]) == ("KeyError", "https")
     assert "ann" not in span.to_json()

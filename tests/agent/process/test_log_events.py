@@ -48,32 +48,32 @@ def test_every_log_call_names_its_event_and_one_field_per_argument(calls):
     assert checked > 80
 
 
-def test_the_event_does_not_depend_on_the_message():
+def test_event_name_does_not_depend_on_message():
     extra = log_event("log.gap", "count", "path", member=Path("a"))
     assert event_with(extra, 7, Path("b")) == ("log.gap", {"count": 7, "path": "b", "member": "a"})
     assert event_with({"msg": "leaving"}) == (OTHER, {})
 
 
 @pytest.mark.parametrize("kind", WORDS)
-def test_a_warning_has_the_fields_that_its_message_shows(kind):
+def test_warning_fields_match_its_message(kind):
     text, extra = sentence(Trouble(kind, Address("10.0.0.9", 7847), "web-1"))
     expected = {"address": "10.0.0.9:7847", "member": "web-1"}
     assert event_with(extra)[1] == {name: each for name, each in expected.items() if each in text}
 
 
-def test_a_missing_command_has_an_event():
+def test_missing_command_warning_has_event_name():
     (message,) = missing(Config(on_query={"load": "/nowhere/load --all"}))
     assert event_with(message.extra)[0] == "command.missing"
 
 
-def test_a_name_conflict_has_both_addresses():
+def test_name_conflict_event_has_both_addresses():
     member = Member("web-1", "ab", Address("10.0.0.5", 7847), "alive", 0, {}, None)
     message = conflict(NameConflict(member, Address("10.0.0.9", 7847)))
     values = {"member": "web-1", "address": "10.0.0.5:7847", "rival": "10.0.0.9:7847"}
     assert event_with(message.extra) == ("name.conflict", values)
 
 
-def test_the_manual_lists_the_events_and_their_fields(calls):
+def test_manual_lists_all_events_and_fields(calls):
     text = (ROOT / "docs" / "diagnosing.md").read_text("utf-8")
     _, _, table = text.partition("| event | values |")
     rows = dict(re.findall(r"^\| `([a-z_.]+)` \|(.*?)\|", table, re.MULTILINE))

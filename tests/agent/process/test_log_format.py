@@ -1,4 +1,4 @@
-"""The log as JSON: one object a line, whatever is in it."""
+"""Tests for the text and JSON log formats and the buffer of recent events."""
 
 import json
 import logging
@@ -6,7 +6,12 @@ import re
 import subprocess
 import sys
 
-from coterie.agent.process.log_format import EVENTS_KEPT, JsonFormat, RecentEvents, TextFormat
+from coterie.agent.process.log_format import (
+    MAX_RECENT_EVENTS,
+    JsonFormatter,
+    RecentEvents,
+    TextFormatter,
+)
 from coterie.node.log_events import log_event
 
 
@@ -23,17 +28,14 @@ def failure():
         return error
 
 
-def test_an_event_is_an_object_with_its_name_and_values():
-    form, event = (
-        JsonFormat(),
-        record(
-            "MemberFailed: %s at %s",
-            'a "b"\n\u2028é',
-            "[::1]:7847",
-            event="member.failed member address",
-        ),
+def test_json_line_has_event_name_and_fields():
+    event = record(
+        "MemberFailed: %s at %s",
+        'a "b"\n\u2028é',
+        "[::1]:7847",
+        event="member.failed member address",
     )
-    line = form.format(event)
+    line = JsonFormatter().format(event)
     content = json.loads(line)
     assert "\n" not in line
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", content.pop("time"))
@@ -46,32 +48,32 @@ def test_an_event_is_an_object_with_its_name_and_values():
     }
 
 
-def test_numbers_stay_numbers_and_a_traceback_is_in_the_same_line():
-    form = JsonFormat()
+def test_json_line_keeps_numbers_and_includes_traceback():
+    formatter = JsonFormatter()
     content = json.loads(
-        form.format(
-            record("HTTP is not answered; trying again in %g s", 10.0, event="http.failed seconds")
+        formatter.format(
+            record("the HTTP server failed; retrying in %g s", 10.0, event="http.failed seconds")
         )
     )
     assert content["seconds"] == 10.0
-    event = record("an error in the agent has closed a connection", error=failure())
-    line = form.format(event)
+    event = record("closed a connection after an internal error", error=failure())
+    line = formatter.format(event)
     assert "\n" not in line
     assert json.loads(line)["exception"].splitlines()[-1] == "ValueError: a secret of the user"
 
 
-def test_text_is_as_it_was():
+def test_text_line_has_time_level_and_message():
     event = record("leaving")
     event.created, event.msecs = 1_800_000_000.25, 250
-    assert TextFormat().format(event) == "2027-01-15T08:00:00.250Z INFO leaving"
+    assert TextFormatter().format(event) == "2027-01-15T08:00:00.250Z INFO leaving"
 
 
-def test_the_latest_events_are_kept():
+def test_recent_events_retains_newest_events():
     recent = RecentEvents()
-    for number in range(EVENTS_KEPT + 1):
+    for number in range(MAX_RECENT_EVENTS + 1):
         recent.handle(
             record(
-                "%d events about %r were dropped",
+                "dropped %d events on topic %r",
                 number,
                 "t",
                 event="broadcast.dropped count topic",
@@ -79,41 +81,41 @@ def test_the_latest_events_are_kept():
         )
     recent.handle(
         record(
-            "HTTP clients have to wait: %s",
-            "no room",
+            "cannot accept HTTP connections: %s",
+            "too many open files",
             level=logging.WARNING,
             event="http.full reason",
         )
     )
-    kept = recent.since(0)
-    assert len(kept) == EVENTS_KEPT
-    assert kept[0].values == {"count": 2, "topic": "t"}
-    assert [past.event for past in recent.since(0, logging.WARNING)] == ["http.full"]
-    assert recent.since(kept[-1].time + 1) == []
+    events = recent.since(0)
+    assert len(events) == MAX_RECENT_EVENTS
+    assert events[0].values == {"count": 2, "topic": "t"}
+    assert [logged.event for logged in recent.since(0, logging.WARNING)] == ["http.full"]
+    assert recent.since(events[-1].time + 1) == []
 
 
-def test_an_event_whose_values_do_not_fit_raises_nothing():
+def test_recent_events_tolerates_mismatched_format_arguments():
     recent = RecentEvents()
     recent.handle(record("%d of %d", "x"))
     recent.handle(record("MemberFailed: %s at %s", "one"))
-    kept = recent.since(0)
-    assert [(past.event, past.message) for past in kept] == [
+    events = recent.since(0)
+    assert [(logged.event, logged.message) for logged in events] == [
         ("other", "%d of %d"),
         ("other", "MemberFailed: %s at %s"),
     ]
 
 
-def test_of_an_exception_its_type_and_place_are_kept_and_nothing_that_it_holds():
+def test_recent_events_retains_only_exception_type_and_stack():
     recent = RecentEvents()
     recent.handle(record("%s" * 2, "x" * 9000, "", error=failure()))
-    (past,) = recent.since(0)
-    assert len(past.message) < 9000
-    assert past.error == "ValueError"
-    assert re.fullmatch(r".*/test_log_format\.py:\d+ failure", past.places[-1])
-    assert "a secret" not in repr(past)
+    (logged,) = recent.since(0)
+    assert len(logged.message) < 9000
+    assert logged.error == "ValueError"
+    assert re.fullmatch(r".*/test_log_format\.py:\d+ failure", logged.stack[-1])
+    assert "a secret" not in repr(logged)
 
 
-def test_an_error_that_ends_an_agent_is_one_line():
+def test_crash_is_logged_as_one_json_line():
     program = """
 from coterie.agent.daemon import log_to_stderr
 log_to_stderr("json")

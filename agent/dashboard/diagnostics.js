@@ -1,10 +1,10 @@
-// What the agent finds wrong.
+// The diagnostics dialog.
 
 import { read } from "./agent.js";
-import { Component, Dialog, Sign, html } from "./page.js";
+import { Component, Dialog, StatusIcon, html } from "./page.js";
 
-/** What is wrong by the agent's own examination, as `coterie doctor` has it. */
-export class CheckUp extends Component {
+/** Shows the findings of the agent's self-checks, like `coterie doctor`. */
+export class DiagnosticsDialog extends Component {
   state = { findings: null, problem: "" };
 
   async componentDidMount() {
@@ -16,10 +16,10 @@ export class CheckUp extends Component {
   }
 
   render({ onClose }, { findings, problem }) {
-    return html`<${Dialog} title="Check-up" onClose=${onClose}>
+    return html`<${Dialog} title="Diagnostics" onClose=${onClose}>
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
-      ${!findings && !problem && html`<p class="soft">The agent asks the others, and measures its clock, disk and timers …</p>`}
-      ${findings?.length === 0 && html`<p><${Sign} state="alive" /> Nothing is wrong.</p>`}
+      ${!findings && !problem && html`<p class="soft">Querying members and checking the clock, disk and timers…</p>`}
+      ${findings?.length === 0 && html`<p><${StatusIcon} state="alive" /> No problems found.</p>`}
       <ul class="plain">
         ${findings?.map(({ check, what, remedy }) => html`<li>
           <p><b>${check}</b>: ${what}</p>${remedy && html`<p class="soft">Try: ${remedy}</p>`}
