@@ -1,11 +1,11 @@
-# The site that `make docs` builds. `deploy/pages.py` says which pages it has.
+# Configuration for `make docs`. The hooks in deploy/pages.py select the pages.
 site_name: coterie
 site_dir: build/site
 strict: true
 hooks: [deploy/pages.py]
 theme:
   name: readthedocs
-  highlightjs: false  # it would come from another host; `style.css` has the colours
+  highlightjs: false  # The site must work offline, so style.css provides the colors.
 extra_css: [style.css]
 validation:
   absolute_links: warn
@@ -17,7 +17,7 @@ markdown_extensions:
   - pymdownx.superfences
   - toc:
       permalink: true
-      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # as code hosts do
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # Same anchors as GitHub.
 plugins:
   - search
   - mkdocstrings:
@@ -25,10 +25,11 @@ plugins:
         python:
           paths: [.]
           options:
-            docstring_style: null
+            docstring_style: google
+            docstring_section_style: list
             filters:
               - "!^_"
-              # What other parts of coterie use of a node, its readers, and values.
+              # Members of nodes, subscriptions and values that only coterie itself uses.
               - "!^(also_tell|in_forked_child|open_value|stop|subscribe_all|wait_for_end)$"
               - "!^(door|news|poll_or_call)$"
               - "!^(INSIDE|KIND|NAME|STAMPED|check_key|check_payload|check_stamp|checked|forget)$"
@@ -38,7 +39,7 @@ plugins:
             merge_init_into_class: true
             separate_signature: true
             show_if_no_docstring: false
-            show_root_toc_entry: false
+            show_root_heading: true
             show_signature_annotations: true
             show_source: false
             signature_crossrefs: true

@@ -1,91 +1,171 @@
-"""Which pages the site of `make docs` has: MkDocs loads this module.
+"""MkDocs hooks that assemble the site for `make docs`.
 
-Every file keeps its place, so links lead to the same files as in the repository.
+Every file has the same path in the site as in the repository, so relative links work in both.
 """
 
+import json
 import re
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
 from markdown import Extension, Markdown
 from markdown.preprocessors import Preprocessor
 from mkdocs.config.defaults import MkDocsConfig
-from mkdocs.structure.files import File, Files
+from mkdocs.structure.files import File, Files, InclusionLevel
 from pygments.formatters import HtmlFormatter
 
 ROOT = Path(__file__).parent.parent
 FILES = ["*.md", "docs/**/*", "examples/**/*", "deploy/**/*", "Dockerfile"]
 
-REFERENCE = {
-    "coterie.node": None,
-    "coterie.crdt": None,
-    "coterie.sim": None,
-    "coterie.sim.app": None,
-    "coterie.adapters": None,
-    "coterie.adapters.cachelib": ["CoterieCache"],
-    "coterie.adapters.channels": ["CoterieChannelLayer", "MessageTooLarge"],
-    "coterie.adapters.django": ["CoterieCache"],
-    "coterie.adapters.django_sessions": ["SessionStore"],
-    "coterie.adapters.limits": ["CoterieStorage", "ExactStorage"],
-    "coterie.agent.client": ["Client", "AgentUnreachableError", "AgentProblemError"],
-    "coterie.gossip": None,
+STUB_MARKER = "This page has moved:"
+"""Identifies a stub at an old path that released files refer to. Stubs are left out of the
+navigation and the search index."""
+
+API_TOPICS = {
+    "Nodes": {"node": "BlockingNode AsyncioNode Node Config"},
+    "Replicated types": {
+        "crdt": "PNCounter GCounter BoundedCounter ORSet LWWMap ORMap LWWRegister MVRegister EWFlag"
+    },
+    "Deltas and stores": {
+        "crdt": "Replicated Delta Store NamedValues Guarded HybridClock CausalContext Dot"
+    },
+    "Change notifications": {
+        "node": "Snapshot Change CounterChanged ValueChanged ElementAdded ElementRemoved EntryPut"
+        " EntryDeleted Lagged"
+    },
+    "Members": {
+        "node": "Member Address QuorumView MemberEvent MemberJoined MemberSuspected MemberFailed"
+        " MemberRecovered MemberLeft MemberUpdated NameConflict"
+    },
+    "Messaging": {
+        "node": "BroadcastReader UserEvent UserEventsLost Question Answers QueryAnswered where Where"
+    },
+    "Coordination": {"node": "Term OwnerChanged Presence Arrived Departed Limiter ExactLimiter"},
+    "Caches and shards": {"node": "Cache ShardedMap"},
+    "Services": {"node": "Instance CheckState NoSuchService"},
+    "Exceptions": {
+        "node": "NodeError ConfigError StartError NodeClosed NodeBusy SyncTimeout CallTimeout"
+        " CopiesUnreachable LeadershipLost ForkedError BackupError DiskError",
+        "crdt": "CrdtError InsufficientRights OutOfRange OverLimit",
+    },
+    "Framework adapters": {
+        "adapters": "use shared_node",
+        "adapters.django": "CoterieCache",
+        "adapters.django_sessions": "SessionStore",
+        "adapters.cachelib": "CoterieCache",
+        "adapters.channels": "CoterieChannelLayer MessageTooLarge",
+        "adapters.limits": "CoterieStorage ExactStorage",
+    },
+    "Agent client": {"agent.client": "Client AgentUnreachableError AgentProblemError"},
+    "Simulation": {
+        "sim": "Simulation Handle Faults InvariantViolation SimError SimTimeout",
+        "sim.app": "run SimulatedCluster Outcome CrashedError",
+    },
+    "Protocol core": {
+        "gossip": "Peer Timing Effect Transmit Persist UserEffect QuorumChanged QueryAsked"
+        " QueryDone QueryId Case Statistics TooManyEvents"
+    },
 }
-"""The modules for programs, and what these import from them. None is all that they export, without
-what is on a page before."""
+"""The pages of the API reference: for each topic, the names to document from each module."""
+
+PUBLIC_PACKAGES = ["node", "crdt", "gossip", "sim", "sim.app", "adapters"]
+"""Packages whose every export must appear in `API_TOPICS`."""
+
+INTERNAL_MEMBERS = {"ShardedMap": "write|remove|fetch|listed|here"}
+"""Methods to hide in one class only. The filters in mkdocs.yml apply to all classes."""
 
 STYLE = """
 .wy-nav-content { max-width: 1100px }
 .rst-content pre { border: 0 !important; padding: 0 !important }
 .rst-content td, .wy-menu-vertical p.caption { white-space: normal !important; height: auto }
 """
-"""Room for 100 characters of code, one frame around it in place of two, and text that wraps."""
+"""Fits 100 columns of code, removes the double border of code blocks, and wraps table cells."""
 
 
 class Examples(Extension, Preprocessor):
-    """Examples in docstrings are code, from a line with `>>>` to the next empty one."""
+    """Renders doctest examples as code, from a `>>>` line to the next blank line."""
 
-    def extendMarkdown(self, md: Markdown) -> None:  # noqa: N802  # the name that Markdown calls
-        """Work after the blocks between fences are taken out (25)."""
+    def extendMarkdown(self, md: Markdown) -> None:  # noqa: N802  # Markdown calls this name.
+        """Register the preprocessor to run after fenced blocks are extracted (priority 25)."""
         md.preprocessors.register(self, "examples", 22)
 
     def run(self, lines: list[str]) -> list[str]:
         """Indent the examples."""
         inside = False
-        for at, line in enumerate(lines):
+        for index, line in enumerate(lines):
             inside = bool(line) and (inside or line.startswith(">>> "))
-            lines[at] = f"    {line}" if inside else line
+            lines[index] = f"    {line}" if inside else line
         return lines
 
 
 def on_config(config: MkDocsConfig) -> None:
-    """Add what the settings cannot name."""
+    """Add the Markdown extension, which mkdocs.yml cannot import."""
     config.markdown_extensions.append(Examples())  # type: ignore[arg-type]
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Take the files of the repository in place of those of one folder, and add the reference."""
+    """Collect pages from the whole repository, and generate the API reference."""
     site = Files([file for file in files if file.src_dir != config.docs_dir])
     for path in sorted(path for pattern in FILES for path in ROOT.glob(pattern)):
         if path.is_file() and "__pycache__" not in path.parts:
             name = str(path.relative_to(ROOT))
-            site.append(File(name, str(ROOT), config.site_dir, config.use_directory_urls))
-    described: set[str] = set()
-    for module, names in REFERENCE.items():
-        members = names or sorted(set(import_module(module).__all__) - described)
-        described.update(members)
-        text = f"# {module}\n\n::: {module}\n    options: {{members: {members}}}\n"
-        site.append(File.generated(config, f"reference/{module}.md", content=text))
-    colours = HtmlFormatter().get_style_defs(".highlight")
-    site.append(File.generated(config, "style.css", content=colours + STYLE))
+            file = File(name, str(ROOT), config.site_dir, config.use_directory_urls)
+            if path in stubs():
+                file.inclusion = InclusionLevel.NOT_IN_NAV
+            site.append(file)
+    check_api_coverage()
+    for topic in API_TOPICS:
+        site.append(File.generated(config, api_path(topic), content=api_page(topic)))
+    colors = HtmlFormatter().get_style_defs(".highlight")
+    site.append(File.generated(config, "style.css", content=colors + STYLE))
     config.nav = navigation()
     return site
 
 
+def on_post_build(config: MkDocsConfig) -> None:
+    """Remove the stubs from the search index."""
+    path = Path(config.site_dir, "search", "search_index.json")
+    index = json.loads(path.read_text("utf-8"))
+    urls = {f"docs/{stub.stem}/" for stub in stubs()}
+    index["docs"] = [doc for doc in index["docs"] if doc["location"].partition("#")[0] not in urls]
+    path.write_text(json.dumps(index), "utf-8")
+
+
+@cache
+def stubs() -> list[Path]:
+    """Return the pages that only link to their new location."""
+    return [page for page in ROOT.glob("docs/*.md") if STUB_MARKER in page.read_text("utf-8")]
+
+
+def check_api_coverage() -> None:
+    """Raise `LookupError` if a public name is in no topic of the API reference."""
+    listed = " ".join(names for topic in API_TOPICS.values() for names in topic.values()).split()
+    for package in PUBLIC_PACKAGES:
+        if missing := set(import_module(f"coterie.{package}").__all__) - set(listed):
+            raise LookupError(f"API_TOPICS is missing {sorted(missing)} of coterie.{package}")
+
+
+def api_path(topic: str) -> str:
+    """Return the path of the generated page for `topic`."""
+    return f"api/{topic.lower().replace(' ', '-')}.md"
+
+
+def api_page(topic: str) -> str:
+    """Return the Markdown of the generated page for `topic`."""
+    lines = [f"# {topic}"]
+    for module, names in API_TOPICS[topic].items():
+        for name in names.split():
+            lines += ["", f"::: coterie.{module}.{name}"]
+            if name in INTERNAL_MEMBERS:
+                lines.append(f"    options: {{filters: ['!^_', '!^({INTERNAL_MEMBERS[name]})$']}}")
+    return "\n".join(lines) + "\n"
+
+
 def navigation() -> list[object]:
-    """The table of pages in the README, with the reference behind it."""
-    table = (ROOT / "README.md").read_text("utf-8").partition("\n## Pages\n")[2]
+    """Build the navigation from the README's table of pages, followed by the API reference."""
+    table = (ROOT / "README.md").read_text("utf-8").partition("\n## Documentation\n")[2]
     nav: list[object] = ["README.md"]
-    for purpose, links in re.findall(r"^\| (\w.*?) \| (.*\]\(.*) \|$", table, re.MULTILINE):
-        pages = [page for page in re.findall(r"\]\((.*?)\)", links) if page not in str(nav)]
-        nav.append({purpose[0].upper() + purpose[1:]: pages})
-    return [*nav, {"Python reference": [f"reference/{module}.md" for module in REFERENCE]}]
+    for section, links in re.findall(r"^\| (\w.*?) \| (.*\]\(.*) \|$", table, re.MULTILINE):
+        nav.append({section: re.findall(r"\]\((.*?)\)", links)})
+    return [*nav, {"Python API": [api_path(topic) for topic in API_TOPICS]}]

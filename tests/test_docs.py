@@ -1,9 +1,11 @@
-"""What the documents show is run: a reader who types it gets what they say."""
+"""Runs the examples in the documentation, and checks its references to the source."""
 
 import ast
 import re
+import socket
 import subprocess
 import sys
+from collections import defaultdict
 from functools import cache
 from pathlib import Path
 from uuid import uuid4
@@ -15,7 +17,7 @@ from coterie.cli.command import main
 from tests.node.workers import clean_up
 
 ROOT = Path(__file__).parent.parent
-PARTS = (
+PACKAGES = (
     "crdt",
     "gossip",
     "node",
@@ -29,25 +31,31 @@ PARTS = (
     "examples",
     "coterie",
 )
-EXAMPLES = {"crdt/NEW.py", "manage.py", "settings.py", "/openapi.json"}
-FROM_SQLITE = {"file is not a database", "disk image is malformed"}
-NOT_FOR_USERS = {"START", "OWNER", "open_value", "subscribe_all", "also_tell", "stop"} | {
+PLACEHOLDER_FILES = {"crdt/NEW.py", "manage.py", "settings.py", "/openapi.json"}
+SQLITE_MESSAGES = {"file is not a database", "disk image is malformed"}
+INTERNAL_NAMES = {"START", "OWNER", "open_value", "subscribe_all", "also_tell", "stop"} | {
     "wait_for_end", "in_forked_child",
 }  # fmt: skip
+SINGLE_PROGRAM_PAGES = {"docs/reference/node.md", "docs/tutorials/first-cluster.md"}
+"""Pages whose Python blocks run together as one program."""
+
 PAGES = [
-    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "examples/README.md")),
+    *(
+        ROOT / name
+        for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "examples/README.md")
+    ),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 
 
 def blocks(language):
-    """Every code block of a language, as (where, text)."""
+    """Return every code block in `language`, as (location, text)."""
     found = []
     for page in PAGES:
         text = page.read_text("utf-8")
         for match in re.finditer(rf"^```{language}\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
             line = text[: match.start()].count("\n") + 1
-            found.append((f"{page.name}:{line}", match[1]))
+            found.append((f"{page.relative_to(ROOT)}:{line}", match[1]))
     return found
 
 
@@ -56,166 +64,162 @@ def run(*command, cwd=ROOT):
 
 
 def programs():
-    """Every Python block; those of the page about embedding are one program."""
-    found, together = [], []
+    """Return the Python programs outside the README, as (location, source)."""
+    found = defaultdict(str)
     for where, source in blocks("python"):
-        if where.startswith("embedding.md"):
-            together.append(source)
-        else:
-            found.append((where, source))
-    return [*found, ("embedding.md", "\n".join(together))]
+        page = where.partition(":")[0]
+        if page != "README.md":
+            found[page if page in SINGLE_PROGRAM_PAGES else where] += f"{source}\n"
+    return list(found.items())
 
 
-READY = """
+FORK_SERVER = """
 import os, runpy, sys
 import coterie.node.node
-while folder := sys.stdin.readline().strip():
+while directory := sys.stdin.readline().strip():
     if not (child := os.fork()):
-        os.chdir(folder)
-        sys.path[0], sys.argv[:] = folder, ["test_block.py"]
-        for stream, name in enumerate([os.devnull, "said", "said"]):
+        os.chdir(directory)
+        sys.path[0], sys.argv[:] = directory, ["test_block.py"]
+        for stream, name in enumerate([os.devnull, "output", "output"]):
             os.dup2(os.open(name, os.O_RDWR | os.O_CREAT | os.O_APPEND), stream)
         runpy.run_path("test_block.py", run_name="__main__")
         break
     print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
 """
-"""Runs programs one after the other, each in a process of its own that has imported the package."""
+"""Imports coterie once, and then runs each program in a forked child."""
 
 
 @pytest.fixture(scope="module")
-def ready():
-    command = [sys.executable, "-c", READY]
+def fork_server():
+    command = [sys.executable, "-c", FORK_SERVER]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, cwd=ROOT, **pipes) as process:
         yield process
 
 
 @pytest.fixture
-def execute(tmp_path, ready):
-    """Runs a program in an empty folder, with applications that no other process has."""
-    own = f"test-{uuid4()}-"
+def execute(tmp_path, fork_server):
+    """Return a function that runs a program in an empty directory, in an isolated cluster."""
+    prefix = f"test-{uuid4()}-"
     used = set()
 
     def execute(source):
         used.update(re.findall(r'Config\.local\("([^"]+)', source))
-        source = source.replace('Config.local("', f'Config.local("{own}')
+        source = source.replace('Config.local("', f'Config.local("{prefix}')
         (tmp_path / "test_block.py").write_text(source, "utf-8")
         if "\ndef test_" in source:
             done = run(sys.executable, "-m", "pytest", "-q", "test_block.py", cwd=tmp_path)
             assert done.returncode == 0, f"{done.stdout}{done.stderr}"
-            return done.stdout.replace(own, "")
-        print(tmp_path, file=ready.stdin, flush=True)
-        code = int(ready.stdout.readline())
-        said = (tmp_path / "said").read_text("utf-8")
-        assert code == 0, said
-        return said.replace(own, "")
+            return done.stdout.replace(prefix, "")
+        print(tmp_path, file=fork_server.stdin, flush=True)
+        code = int(fork_server.stdout.readline())
+        output = (tmp_path / "output").read_text("utf-8")
+        assert code == 0, output
+        return output.replace(prefix, "")
 
     yield execute
     for application in used:
-        clean_up(own + application)
+        clean_up(prefix + application)
 
 
 @pytest.mark.parametrize(("where", "source"), programs())
-def test_a_python_block_runs_and_prints_what_its_comments_say(where, source, execute):
+def test_python_example_prints_the_output_in_its_comments(where, source, execute):
     printed = execute(source).splitlines()
     expected = re.findall(r"^ *print\(.*\)  # (.*)", source, re.MULTILINE)
     assert not expected or printed == expected, where
 
 
+@pytest.mark.parametrize("index", [0, 1])
+def test_readme_program_prints_the_output_shown(index, execute):
+    text = (ROOT / "README.md").read_text("utf-8")
+    found = re.findall(r"```python\n(.*?)```\n(?:\n```text\n(.*?)```)?", text, re.DOTALL)
+    assert len(found) == 2
+    source, shown = found[index]
+    printed = execute(source).replace(socket.gethostname(), "laptop")
+    assert printed == (shown or "laptop sees step 1\n")
+
+
 @pytest.mark.parametrize("kind", [AsyncioNode, BlockingNode, Node])
-def test_the_page_about_embedding_has_an_example_of_every_call(kind):
-    (source,) = [source for where, source in programs() if where == "embedding.md"]
-    calls = {name for name in dir(kind) if not name.startswith("_")} - NOT_FOR_USERS
+def test_node_reference_has_an_example_of_every_method(kind):
+    (source,) = [source for where, source in programs() if where == "docs/reference/node.md"]
+    calls = {name for name in dir(kind) if not name.startswith("_")} - INTERNAL_NAMES
     assert len(calls) > 30
     assert not [name for name in sorted(calls) if not re.search(rf"[\w)]\.{name}\b", source)]
 
 
-def test_the_pages_have_python_blocks():
+def test_pages_contain_python_blocks():
     assert len(blocks("python")) >= 3
 
 
-def test_every_verb_and_flag_that_the_pages_name_exists(capsys):
+def test_documented_subcommands_and_flags_exist(capsys):
     named = set()
     for _, text in blocks("console"):
         for line in re.findall(r"\$ (coterie .*)", text):
-            words = re.split(" # | -- ", line)[0].split()  # what follows -- is another command
-            verb = " ".join(words[1:3] if words[1] in ("sim", "token", "checks") else words[1:2])
-            named.update((verb, flag) for flag in ["", *re.findall(r"--[a-z-]+", " ".join(words))])
+            # The words after "--" belong to another command.
+            words = re.split(" # | -- ", line)[0].split()
+            name = " ".join(words[1:3] if words[1] in ("sim", "token", "checks") else words[1:2])
+            named.update((name, flag) for flag in ["", *re.findall(r"--[a-z-]+", " ".join(words))])
     assert len(named) > 10
-    for verb in sorted({verb for verb, _ in named}):
+    for name in sorted({name for name, _ in named}):
         with pytest.raises(SystemExit, match="0"):
-            main([*verb.split(), "--help"])
+            main([*name.split(), "--help"])
         shown = capsys.readouterr().out
-        missing = [flag for owner, flag in named if owner == verb and flag not in shown]
-        assert not missing, f"coterie {verb} has no {missing}"
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: f"{page.relative_to(ROOT)}")
-def test_links_between_the_pages_lead_somewhere(page):
-    for target, anchor in re.findall(
-        r"\]\((?!http)([^)#]*)(?:#([^)]+))?\)", page.read_text("utf-8")
-    ):
-        there = page.parent / target if target else page
-        assert there.exists(), f"{page.name} points to {target}"
-        assert not anchor or anchor in anchors(there), f"{page.name} points to {target}#{anchor}"
-
-
-def anchors(page):
-    """The headings of a page as GitHub links to them."""
-    headings = re.findall(r"^#+ (.*)", page.read_text("utf-8"), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", each.lower()).replace(" ", "-") for each in headings}
+        missing = [flag for owner, flag in named if owner == name and flag not in shown]
+        assert not missing, f"coterie {name} has no {missing}"
 
 
 @cache
 def files():
-    return [f"/{file.relative_to(ROOT)}" for part in PARTS for file in (ROOT / part).rglob("*.*")]
+    return [
+        f"/{file.relative_to(ROOT)}" for part in PACKAGES for file in (ROOT / part).rglob("*.*")
+    ]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: f"{page.relative_to(ROOT)}")
-def test_the_files_that_a_page_names_exist(page):
+def test_files_mentioned_on_page_exist(page):
     for name in re.findall(r"`([\w/-]+\.(?:py|toml|md|json))`", page.read_text("utf-8")):
-        there = (ROOT / name).exists() or any(file.endswith(f"/{name}") for file in files())
-        assert there or name in EXAMPLES, f"{page.name} names {name}"
+        exists = (ROOT / name).exists() or any(file.endswith(f"/{name}") for file in files())
+        assert exists or name in PLACEHOLDER_FILES, f"{page.name} names {name}"
 
 
-def test_the_sentences_that_the_guide_explains_are_in_the_source():
-    said = "\n".join(
+def test_messages_quoted_in_troubleshooting_exist_in_the_source():
+    literals = "\n".join(
         node.value.replace("`", "")
         for part in ("gossip", "node", "agent", "cli")
         for file in (ROOT / part).rglob("*.py")
         for node in ast.walk(ast.parse(file.read_text("utf-8")))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
-    text = (ROOT / "docs" / "operating.md").read_text("utf-8")
-    _, _, tables = text.partition("### An agent does not start")
-    tables, _, _ = tables.partition("### In `coterie info`")
+    text = (ROOT / "docs" / "how-to" / "troubleshooting.md").read_text("utf-8")
+    _, _, tables = text.partition("## An agent does not start")
+    tables, _, _ = tables.partition("## Members do not see each other")
     cells = re.findall(r"^\| (.*?) \|", tables, re.MULTILINE)
     quoted = [quote for cell in cells for quote in re.findall("`([^`]+)`", cell)]
     ends = r"…|[:,()] ?|\d\S*| with(?:out)? "
     parts = {part.strip() for quote in quoted for part in re.split(ends, quote)}
-    parts = {part for part in parts if " " in part} - FROM_SQLITE
-    assert len(parts) > 40
-    assert not [part for part in sorted(parts) if part not in said]
+    parts = {part for part in parts if " " in part} - SQLITE_MESSAGES
+    assert len(parts) > 25
+    assert not [part for part in sorted(parts) if part not in literals]
 
 
-def test_the_names_in_the_recipes_are_in_the_source():
+def test_identifiers_in_extending_guide_exist_in_the_source():
     words = {
         word
-        for part in PARTS
+        for part in PACKAGES
         for file in (ROOT / part).rglob("*.py")
         for word in re.findall(r"\w+", file.read_text("utf-8"))
     }
-    text = (ROOT / "docs" / "extending.md").read_text("utf-8")
+    text = (ROOT / "docs" / "how-to" / "extending.md").read_text("utf-8")
     names = {name for name in re.findall(r"`([A-Za-z_]+)`", text) if re.search("[A-Z_]", name)}
     assert len(names) > 30
     assert not sorted(names - words)
 
 
-def test_the_tree_in_the_architecture_is_the_tree():
-    text = (ROOT / "docs" / "architecture.md").read_text("utf-8")
-    named = set(re.findall(r"\b([a-z_0-9]+\.py)\b", text))
-    for folder in ("crdt", "gossip", "node", "agent", "cli", "sim", "adapters", "bench"):
-        files = {file.name for file in (ROOT / folder).rglob("*.py")} - {"__init__.py"}
-        assert files <= named, f"{folder}: {sorted(files - named)} not on the map"
-    there = {file.name for part in (*PARTS, "deploy") for file in (ROOT / part).rglob("*.py")}
-    assert named <= there, f"{sorted(named - there)} on the map and not there"
+def test_log_events_named_in_the_guides_exist():
+    reference = (ROOT / "docs" / "reference" / "log-events.md").read_text("utf-8")
+    events = set(re.findall(r"^\| `([a-z_.]+)`", reference, re.MULTILINE))
+    guides = "".join(page.read_text("utf-8") for page in (ROOT / "docs" / "how-to").glob("*.md"))
+    subjects = "secret|version|agent|join|address|name|port|data"
+    named = set(re.findall(rf"`((?:{subjects})\.[a-z_]+)`", guides))
+    assert len(named) > 10
+    assert named <= events
