@@ -1,43 +1,43 @@
-"""Many members on no machine: a whole cluster in one process, in virtual time, from one integer.
+"""Deterministic cluster simulator.
 
-The simulator drives the same `gossip.Peer` as production, with another clock, another network and
-other disks. All of them depend on the seed alone, so every run can be repeated exactly, on any
-machine. Virtual time jumps from one event to the next, so an idle hour costs only its few
-datagrams.
+Runs many members in one process on a virtual clock. The simulator drives the same `gossip.Peer` as
+production does, but with simulated clocks, disks and links. All randomness comes from a single
+seed, so a run can be reproduced exactly on any computer. Virtual time jumps from event to event, so
+an idle hour costs only the few datagrams sent during that hour.
 
-A cluster survives a partition:
+This example checks that a cluster recovers from a partition:
 
     from coterie.sim import Faults, Simulation
 
-    # Five members, and one datagram in twenty is lost.
+    # Five members, with 5% packet loss.
     sim = Simulation(nodes=5, seed=7, faults=Faults(loss=0.05))
-    sim.run(10.0)  # ten virtual seconds: all have met
+    sim.run(10.0)  # The cluster forms within ten virtual seconds.
     sim.partition({"n0", "n1"}, {"n2", "n3", "n4"})
-    sim["n0"].set("cart").add("milk")  # both sides go on writing
+    sim["n0"].set("cart").add("milk")  # Both sides accept writes.
     sim["n4"].set("cart").add("eggs")
-    sim.run(20.0)  # each side holds the other for failed
+    sim.run(20.0)  # Each side declares the other side failed.
     sim.heal()
-    took = sim.run_until(lambda s: s.converged(), timeout=60.0)  # SimTimeout: they never agree
-    sim.check()  # InvariantViolation: a promise of the protocols broke
+    took = sim.run_until(lambda s: s.converged(), timeout=60.0)  # May raise SimTimeout.
+    sim.check()  # Raises InvariantViolation if a protocol guarantee was violated.
     assert sim["n2"].set("cart").value == {"milk", "eggs"}
 
-`sim.trace_hash` is a hash over all events. The same seed, scenario and version give the same hash;
-a different one means that real time, real chance or memory addresses have reached the protocols,
-and is a bug. Reading (`members`, `digest`, `converged`, `check`) leaves no trace, nor does
-splitting one `run` into two.
+`sim.trace_hash` is a hash of all events. The same seed, scenario and version always produce the
+same hash. A different hash is a bug: real time, real randomness or memory addresses have leaked
+into the protocols. Reading state (`members`, `digest`, `converged`, `check`) does not affect the
+trace, and neither does splitting a `run` call in two.
 
-How it is built, from the bottom:
+The package has these layers, from the bottom up:
 
-* `machine/`: virtual time, random streams, clocks, disks, hosts, links and the trace;
-* `invariants/`: the checkers of every promise;
-* `driver`, the event loop; on top of it `handle`, `partitions` and `simulation`, which a scenario
-  uses;
-* `plans/`: a run as data, with its actions, and the runner that plays it;
-* `search/`: random plans, sweeps over many seeds, and shrinking;
-* `analysis/`: the timeline of a failure, the difference of two runs, the report page;
-* `canaries/`: planted defects that a run has to find;
-* `cli/`: `coterie sim`, one module for each verb;
-* `app/`: whole nodes and your own code under trio, over the same network.
+* `environment/`: virtual time, random streams, clocks, disks, hosts, links and the trace.
+* `invariants/`: a checker for each guarantee.
+* `driver`: the event loop.
+* `node_handle`, `partitions` and `simulation`: the API that scenarios use.
+* `plans/`: runs described as data, the available actions, and the plan runner.
+* `search/`: random plans, sweeps over many seeds, and shrinking.
+* `analysis/`: failure timelines, trace diffs and the HTML report.
+* `canaries/`: deliberate bugs that the checkers must detect.
+* `cli/`: `coterie sim`, with a module for each subcommand.
+* `app/`: complete nodes and application code under trio, on the same simulated network.
 """
 
 from importlib import import_module
@@ -51,13 +51,19 @@ if TYPE_CHECKING:
 
 __all__ = ["Faults", "Handle", "InvariantViolation", "SimError", "SimTimeout", "Simulation"]
 
-HOMES = {"Faults": "environment.network", "Handle": "node_handle", "Simulation": "simulation"}
+LAZY_MODULES = {
+    "Faults": "environment.network",
+    "Handle": "node_handle",
+    "Simulation": "simulation",
+}
 
 
 def __getattr__(name: str) -> Any:
-    """Import each name when it is first used: `coterie --help` and the pytest plugin import this
-    package too, and need none of them.
+    """Import an exported name on first use.
+
+    `coterie --help` and the pytest plugin import this package too, and should not pay for loading
+    the simulator.
     """
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"coterie.sim.{HOMES.get(name, 'errors')}"), name)
+    return getattr(import_module(f"coterie.sim.{LAZY_MODULES.get(name, 'errors')}"), name)

@@ -1,12 +1,12 @@
-"""The event loop of the simulator: every host and the network, moved one event at a time.
+"""The simulator's event loop, which advances all hosts and the network one event at a time.
 
-This drives `gossip.Peer` as every driver has to: it waits for a datagram, a local write or the
-deadline; makes one call; performs every effect in order; reads `next_wake`; and begins again. The
-event queue holds at most three things for a host: a datagram that arrives, the one timer of its
-process, and the moment at which a slow process is done with its current event.
+The loop follows the same contract as every driver of `gossip.Peer`: wait for a datagram, a local
+write or the deadline, make one call, perform the effects in order, read `next_wake`, and repeat. A
+host has three main kinds of events in the queue: datagram arrivals, the single timer of its
+process, and the time at which a slow process finishes its current event.
 
-A cluster that is left to itself needs this file alone. What a scenario does to it is in `handle.py`
-(to a node) and in `simulation.py` (to the network).
+This module is enough to run a cluster without a scenario. Scenarios act on nodes through
+`node_handle.py` and on the network through `simulation.py`.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from coterie.gossip import (
     UserEffect,
 )
 from coterie.gossip.effects import Trouble
+from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.sim.environment.disk import DiskFault
 from coterie.sim.environment.event_queue import SECOND, EventQueue, nanoseconds
 from coterie.sim.environment.host import Host, known_by_heart
@@ -38,23 +39,23 @@ from coterie.sim.errors import SimError
 from coterie.sim.invariants import WAKES_MAX, Checkers
 
 FIRST = "first"
-"""The name of the secret in the settings of all nodes."""
+"""The name that plans use for the secret in every node's initial configuration."""
 
 NAT_PORT = 1024
-"""The port of every address that a NAT gives. Each rebind gets another host address."""
+"""The port of every NAT-assigned address. A rebind changes only the IP address."""
 
 DELIVER, WAKE = Kind.DELIVER, Kind.WAKE
-"""The most frequent kinds: to look one up in its enum costs more than a call (Python 3.11)."""
+"""Aliases for the most frequent kinds. On Python 3.11, an enum lookup costs more than a call."""
 
-DELAY_CALM_MAX = SECOND // 20
-"""The longest delay of a calm network: to members, a slower one may look like one with losses."""
+MAX_CALM_DELAY_NS = SECOND // 20
+"""The maximum latency of a fault-free network. Members may mistake higher latency for loss."""
 
-REST_INTERVALS = 5
-"""Probe intervals since the last fault, after which a cluster counts as undisturbed again."""
+RECOVERY_PROBE_INTERVALS = 5
+"""The number of probe intervals after a fault until the cluster counts as undisturbed again."""
 
 
 class Driver:
-    """The state of a simulation, and everything that happens in it by itself."""
+    """Holds the state of a simulation and processes its events."""
 
     def __init__(
         self,
@@ -68,20 +69,21 @@ class Driver:
         self.seed = seed
         self.queue = EventQueue()
         self.network = Network(nodes, seed, faults)
-        self.network.on_rebind = self._forgotten_by_nat
+        self.network.on_rebind = self._on_nat_rebind
         self.befell = self.network.befell
         self.trace = Trace(keep=keep)
-        self._at = NOBODY  # the place in the log of the current event, which causes the next ones
+        # The log index of the current event, which is the cause of any events that follow from it.
+        self._cause = NOBODY
         self.events: list[tuple[float, str, MemberEvent]] = []
         self.messages = 0
-        self.calm = not faults.chancy and nanoseconds(faults.delay, "delay") <= DELAY_CALM_MAX
-        self.disturbed = 0
-        """The time of the last fault."""
+        self.calm = not faults.chancy and nanoseconds(faults.delay, "delay") <= MAX_CALM_DELAY_NS
+        """Whether the run has been free of faults so far. Some invariants hold only then."""
+        self.last_fault_at = 0
         self.hosts = [Host(index, seed, self.queue, timing) for index in range(nodes)]
         self.watch = Checkers(self.hosts)
-        self._at_address: dict[Address, Host] = {host.address: host for host in self.hosts}
-        self._given: dict[Address, Host] = {}
-        """Every address that a NAT ever gave to a host."""
+        self._hosts_by_address: dict[Address, Host] = {host.address: host for host in self.hosts}
+        self._nat_addresses: dict[Address, Host] = {}
+        """Every address that a NAT has ever assigned, with its host."""
         self._secret = derived(seed, "cluster secret")
         self.names = {host.name for host in self.hosts}
         self.expelled: set[str] = set()
@@ -89,13 +91,15 @@ class Driver:
         self.erasures: dict[str, tuple[tuple[str, int], str | None]] = {}
         """The dot that marks the latest erasure of each name, and the erased key."""
         self.wiretap = Wiretap(self._secret)
-        """Opens what is in the log."""
-        self.manners: dict[tuple[str, int], tuple[int, bool]] = {}
-        """How the users of other nodes answer a query, by its asker and its number: the nanoseconds
-        that they need, and whether they decline."""
+        """Decrypts the datagrams in the log."""
+        self.query_behaviors: dict[tuple[str, int], tuple[int, bool]] = {}
+        """How simulated applications respond to each query.
+
+        Maps (requester, query number) to (response delay in nanoseconds, whether to decline).
+        """
 
     def boot(self) -> None:
-        """Start the first process of every host; all join through n0."""
+        """Start the first process on every host that does not start late. All join through n0."""
         for host in self.hosts:
             if not host.starts_late:
                 self._boot(host, [self.hosts[0].address] if host.index else [])
@@ -105,10 +109,10 @@ class Driver:
         return next((host.member for host in self.hosts if host.name == node), node)
 
     def _configured_secret(self) -> bytes:
-        """Return the secret in the settings of the nodes.
+        """Return the secret that a starting process finds in its configuration.
 
-        When the first secret is removed, operators put a valid one into the settings of every node.
-        After an expulsion the members' saved keyrings decide.
+        When the initial secret is removed, operators configure a valid secret on every node. After
+        an expulsion, the members rely on their saved keyrings instead.
         """
         if self.network.intact or self.expelled:
             return self._secret
@@ -118,111 +122,119 @@ class Driver:
         return self._secret if self._secret in valid or not valid else valid[0]
 
     def secret_of(self, text: str) -> bytes:
-        """The secret that a text stands for; "first" is that of the start."""
+        """Return the secret that `text` names in a plan. "first" names the initial secret."""
         return self._secret if text == FIRST else derived(self.seed, "secret", text)
 
     # Processes.
 
     def restart(self, host: Host) -> None:
-        """Start a new process on a host whose last one ended, from the records on its disk."""
+        """Start a new process from the host's disk, after the previous process has exited."""
         others = known_by_heart(host.index, len(self.hosts))
         self._boot(host, [self.hosts[other].address for other in others])
 
     def resume(self, host: Host) -> None:
-        """Let a paused process go on: first its socket, then its timer."""
+        """Resume a paused process, which drains its socket before its timer fires."""
         self.disturb(Kind.RESUME, host.index)
         host.paused = False
         if host.service:
-            self._serve_soon(host)
+            self._schedule_next_event(host)
             return
         while host.inbox:
-            datagram, source, self._at = host.inbox.popleft()
+            datagram, source, self._cause = host.inbox.popleft()
             self._receive(host, datagram, source)
         self.set_timer(host)
 
     def _boot(self, host: Host, join: Sequence[Address]) -> None:
-        self._at = self.trace.record(self.queue.now, Kind.START, host.index)
+        self._cause = self.trace.record(self.queue.now, Kind.START, host.index)
         try:
             peer = host.boot(self.seed, self._configured_secret(), self.queue.now)
-            peer.on_write = partial(self._wrote, host, peer)
-            peer.store.refusal = lambda _: _ended(host)
+            peer.on_write = partial(self._on_write, host, peer)
+            peer.store.refusal = lambda _: _exited_error(host)
             peer.quotas.expect([each.name for each in self.hosts])
             self.watch.booted(host, peer, self.queue.now)
             peer.start(host.clocks.monotonic(), join)
-        except CrdtError as error:  # the records on the disk are damaged
-            self._end(host, Kind.UNFIT, f"its disk is damaged: {error}")
+        except CrdtError as error:
+            self._abort_process(host, Kind.UNFIT, f"its disk is damaged: {error}")
         else:
             self.perform(host, peer, host.clocks.monotonic())
 
-    def _end(self, host: Host, kind: Kind, trouble: str) -> None:
-        """End a process that failed, without a leave, as a real one ends with an error."""
+    def _abort_process(self, host: Host, kind: Kind, reason: str) -> None:
+        """Stop a process without a graceful leave, as when a real node exits with an error."""
         self.calm = False
-        self.disturbed = self.queue.now
-        words = trouble.encode()
-        self._at = self.trace.record(
-            self.queue.now, kind, host.index, payload=words, cause=self._at
+        self.last_fault_at = self.queue.now
+        payload = reason.encode()
+        self._cause = self.trace.record(
+            self.queue.now, kind, host.index, payload=payload, cause=self._cause
         )
         self.befell[kind.name.lower()] += 1
         self.watch.ended(host, self.queue.now)
-        host.forget()
-        host.trouble = trouble
+        host.reset_process_state()
+        host.trouble = reason
 
-    def _wrote(self, host: Host, peer: Peer) -> None:
-        """A user changed data: `next_wake` may have moved to this very moment."""
-        # A member that leaves still writes by itself, but its user must not.
+    def _on_write(self, host: Host, peer: Peer) -> None:
+        """Handle a local write, which may have moved `next_wake` forward to the current time."""
+        # A leaving member may still write internally, but its application must not.
         if host.peer is not peer or not (host.running or host.in_step):
-            raise _ended(host)
-        self._at = self.trace.record(self.queue.now, Kind.WRITE, host.index)
+            raise _exited_error(host)
+        self._cause = self.trace.record(self.queue.now, Kind.WRITE, host.index)
         self.watch.wrote(host, peer, self.queue.now)
         self.set_timer(host)
 
     def _arrive(
         self, host: Host, datagram: bytes, sender: Host, source: Address, cause: int
     ) -> None:
-        """A datagram reaches a host, and the process on it if there is one."""
-        kind, waits = DELIVER, host.waits
+        """Deliver a datagram to a host, and to its process if there is one."""
+        kind, is_busy = DELIVER, host.is_busy
         if host.peer is None:
             kind = Kind.REFUSE if host.powered else Kind.VANISH
-        elif waits and host.is_full:
+        elif is_busy and host.is_full:
             kind = Kind.VANISH
             self.befell["inbox full"] += 1
-        self._at = self.trace.record(
+        self._cause = self.trace.record(
             self.queue.now, kind, host.index, sender.index, datagram, cause
         )
         if kind is DELIVER:
-            (self._keep if waits else self._receive)(host, datagram, source)
+            (self._enqueue if is_busy else self._receive)(host, datagram, source)
         elif kind is Kind.REFUSE:
-            self._refuse(host, datagram, source)
+            self._send_icmp_error(host, datagram, source)
 
-    def _repeat(
+    def _replay(
         self, sender: Host, host: Host, datagram: bytes, source: Address, cause: int
     ) -> None:
-        """Somebody repeats a datagram, in the name of its sender. Nobody hears a refusal of it."""
-        if host.peer is not None and self.network.repeat(sender.index, host.index, self.queue.now):
+        """Deliver a replayed datagram with a spoofed source. A replay never causes an ICMP
+        error.
+        """
+        if host.peer is not None and self.network.admit_replay(
+            sender.index, host.index, self.queue.now
+        ):
             self._arrive(host, datagram, sender, source, cause)
 
-    def _refuse(self, host: Host, datagram: bytes, source: Address) -> None:
-        """A host without a process refuses a datagram, if a host still has the source address."""
-        now, sender = self.queue.now, self._at_address.get(source)
-        takes = None if sender is None else self.network.refuse(host.index, sender.index, now)
-        if takes is not None:
+    def _send_icmp_error(self, host: Host, datagram: bytes, source: Address) -> None:
+        """Send ICMP port unreachable to `source`, if that address still belongs to a host."""
+        now, sender = self.queue.now, self._hosts_by_address.get(source)
+        delay = None if sender is None else self.network.refuse(host.index, sender.index, now)
+        if delay is not None:
             quoted = datagram[:QUOTED]
-            self.queue.put(now + takes, self._bounce, sender, quoted, host, self._at)
+            self.queue.put(now + delay, self._on_icmp_error, sender, quoted, host, self._cause)
 
-    def _bounce(self, host: Host, quoted: bytes, refuser: Host, cause: int) -> None:
-        """A refusal arrives. The sender may have ended, and another process may run there."""
+    def _on_icmp_error(self, host: Host, quoted: bytes, unreachable: Host, cause: int) -> None:
+        """Deliver an ICMP error to the host's current process, which may not be the sender."""
         if host.peer is not None and not host.is_full:
             now = self.queue.now
-            self._at = self.trace.record(now, Kind.BOUNCE, host.index, refuser.index, quoted, cause)
-            (self._keep if host.waits else self._receive)(host, quoted, None)
+            self._cause = self.trace.record(
+                now, Kind.BOUNCE, host.index, unreachable.index, quoted, cause
+            )
+            (self._enqueue if host.is_busy else self._receive)(host, quoted, None)
 
-    def _keep(self, host: Host, datagram: bytes, source: Address | None) -> None:
-        """Keep a datagram while its process is busy or paused."""
-        host.inbox.append((datagram, source, self._at))
-        self._serve_soon(host)
+    def _enqueue(self, host: Host, datagram: bytes, source: Address | None) -> None:
+        """Buffer a datagram while the process is busy or paused."""
+        host.inbox.append((datagram, source, self._cause))
+        self._schedule_next_event(host)
 
     def _receive(self, host: Host, datagram: bytes, source: Address | None) -> None:
-        """A process receives a datagram; without a source, one of its own that was refused."""
+        """Pass a datagram to the process. Without `source`, pass it as the quote in an ICMP
+        error.
+        """
         peer = host.peer
         assert peer is not None
         clock = host.clocks.monotonic()
@@ -238,64 +250,68 @@ class Driver:
             self.watch.replays.after(host, peer, datagram, before, self.queue.now)
         self.perform(host, peer, clock)
 
-    def _serve_soon(self, host: Host) -> None:
-        """Let a slow process begin with the next event, unless it is busy with one."""
+    def _schedule_next_event(self, host: Host) -> None:
+        """Start a slow process on its next event, unless the process is busy or paused."""
         if host.busy_until is None and not host.paused:
             host.busy_until = self.queue.now + host.service
-            self.queue.put(host.busy_until, self._serve, host)
+            self.queue.put(host.busy_until, self._finish_event, host)
 
-    def _serve(self, host: Host) -> None:
-        """A slow process is done with an event: its effects happen now, and the next event begins.
+    def _finish_event(self, host: Host) -> None:
+        """Complete the current event of a slow process, and start the next event.
 
-        A timer that is due goes before the datagrams that wait, but not twice in a row.
+        The effects of the event take place now, at the end of the service time. A due timer has
+        priority over buffered datagrams, but not twice in a row.
         """
         if host.busy_until != self.queue.now:
-            return  # that process ended
+            return  # The process has exited.
         host.busy_until = None
         if host.peer is None or host.paused:
             return
-        at_timer = self._is_due(host) and not (host.inbox and host.at_timer)
-        host.at_timer = at_timer
-        if at_timer:
-            self._do_wake(host, host.peer)
+        runs_timer = self._is_due(host) and not (host.inbox and host.last_event_was_timer)
+        host.last_event_was_timer = runs_timer
+        if runs_timer:
+            self._wake_peer(host, host.peer)
         elif host.inbox:
-            datagram, source, self._at = host.inbox.popleft()
+            datagram, source, self._cause = host.inbox.popleft()
             self._receive(host, datagram, source)
         if host.inbox or self._is_due(host):
-            self._serve_soon(host)
+            self._schedule_next_event(host)
         else:
-            self.set_timer(host)  # the deadline may have moved since
+            # The deadline may have moved while the process was busy.
+            self.set_timer(host)
 
     def _is_due(self, host: Host) -> bool:
-        wanted = None if host.peer is None else host.peer.next_wake
-        return wanted is not None and host.clocks.virtual(wanted) <= self.queue.now
+        deadline = None if host.peer is None else host.peer.next_wake
+        return deadline is not None and host.clocks.virtual(deadline) <= self.queue.now
 
-    def _wake(self, host: Host) -> None:
-        """The timer of a process fires, unless it was set to another time or the process ended."""
+    def _on_timer(self, host: Host) -> None:
+        """Fire the timer of a process, unless the timer was rescheduled or the process exited."""
         peer, now = host.peer, self.queue.now
-        if peer is None or host.paused or host.due != now:
+        if peer is None or host.paused or host.timer_due != now:
             return
-        wanted = peer.next_wake
-        due = None if wanted is None else host.clocks.virtual(wanted)
-        if due is None or due > now:  # the deadline moved since
-            host.due = due
+        deadline = peer.next_wake
+        due = None if deadline is None else host.clocks.virtual(deadline)
+        # The deadline may have been postponed or cancelled since the timer was set.
+        if due is None or due > now:
+            host.timer_due = due
             if due is not None:
-                self.queue.put(due, self._wake, host)
+                self.queue.put(due, self._on_timer, host)
             return
-        host.due = None
+        host.timer_due = None
         if host.service:
-            self._serve_soon(host)
+            self._schedule_next_event(host)
         else:
-            self._do_wake(host, peer)
+            self._wake_peer(host, peer)
 
-    def _do_wake(self, host: Host, peer: Peer) -> None:
+    def _wake_peer(self, host: Host, peer: Peer) -> None:
         now = self.queue.now
         host.wakes = (now, host.wakes[1] + 1) if host.wakes[0] == now else (now, 1)
         millisecond, count = host.recent_wakes
         host.recent_wakes = now // 10**6, count + 1 if millisecond == now // 10**6 else 1
-        if host.wakes[1] > WAKES_MAX or count > 50 * WAKES_MAX:  # also timers of 1 ns in a loop
+        # The limit per millisecond catches a timer that keeps rescheduling itself 1 ns ahead.
+        if host.wakes[1] > WAKES_MAX or count > 50 * WAKES_MAX:
             self.watch.stuck(host, now)
-        self._at = self.trace.record(now, WAKE, host.index)
+        self._cause = self.trace.record(now, WAKE, host.index)
         clock = host.clocks.monotonic()
         self.watch.verdicts.woke = host.in_step = True
         peer.wake(clock)
@@ -304,26 +320,28 @@ class Driver:
     def perform(self, host: Host, peer: Peer, clock: int) -> None:
         """Perform the effects of a process in order, and set its timer."""
         host.in_step = False
-        if host.hostname or host.boots > 1:  # a clone may be renamed
+        # Automatically named members and clones may change their names.
+        if host.hostname or host.boots > 1:
             host.member = peer.name
         self.watch.stepped(host, peer, self.queue.now, clock)
-        trouble = ""
+        disk_error = ""
         for effect in peer.effects():
             if isinstance(effect, Transmit):
                 self._send(host, effect.datagram, effect.destination)
                 continue
             if isinstance(effect, QuorumChanged | Trouble):
-                continue  # advice to an application, and none runs here
+                continue  # These are only advisory, and no real application runs here.
             try:
                 self._perform_one(host, effect)
             except DiskFault as fault:
-                trouble = trouble or str(fault)
-        if trouble:  # what it sent is under way: a node does not save before it sends
-            self._end(host, Kind.HALT, trouble)
+                disk_error = disk_error or str(fault)
+        # The datagrams are already in flight, because a node does not wait for the disk to send.
+        if disk_error:
+            self._abort_process(host, Kind.HALT, disk_error)
         elif not host.running and peer.phase == "left":
-            self.trace.record(self.queue.now, Kind.LEFT, host.index, cause=self._at)
+            self.trace.record(self.queue.now, Kind.LEFT, host.index, cause=self._cause)
             self.watch.ended(host, self.queue.now)
-            host.forget()
+            host.reset_process_state()
             host.departed = True
         else:
             self.set_timer(host)
@@ -332,27 +350,33 @@ class Driver:
         now = self.queue.now
         if isinstance(effect, Persist):
             payload = repr(effect.records).encode()
-            self.trace.record(now, Kind.PERSIST, host.index, payload=payload, cause=self._at)
+            self.trace.record(now, Kind.PERSIST, host.index, payload=payload, cause=self._cause)
             host.disk.write(effect.records, now)
             if effect.tells:
-                self.queue.put(now, self._saved, host, host.peer)
+                self.queue.put(now, self._on_saved, host, host.peer)
         elif not isinstance(effect, MemberEvent):
             payload = repr(effect).encode()
-            self.trace.record(now, Kind.HEAR, host.index, payload=payload, cause=self._at)
+            self.trace.record(now, Kind.HEAR, host.index, payload=payload, cause=self._cause)
             host.received.append(effect)
             self.watch.heard(host, effect, now, calm=self.calm)
             if isinstance(effect, QueryAsked) and host.peer is not None:
-                think, _ = self.manners[effect.id.asker, effect.id.number]
-                self.queue.put(now + think, self._answer, host, host.peer, effect)
+                response_delay, _ = self.query_behaviors.get(
+                    (effect.id.asker, effect.id.number), (0, False)
+                )
+                self.queue.put(
+                    now + response_delay, self._respond_to_query, host, host.peer, effect
+                )
         else:
             member = effect.member
-            words = f"{type(effect).__name__} {member.name} {member.state} {member.incarnation}"
-            self.trace.record(now, Kind.MEMBER, host.index, payload=words.encode(), cause=self._at)
+            summary = f"{type(effect).__name__} {member.name} {member.state} {member.incarnation}"
+            self.trace.record(
+                now, Kind.MEMBER, host.index, payload=summary.encode(), cause=self._cause
+            )
             self.events.append((now / SECOND, host.name, effect))
             self.watch.told(host, effect, now, calm=self.calm)
 
-    def _saved(self, host: Host, peer: Peer) -> None:
-        """A process hears that its records are on the disk, if it still runs."""
+    def _on_saved(self, host: Host, peer: Peer) -> None:
+        """Notify a process that its records are on disk, unless the process has exited."""
         if host.peer is peer:
             clock = host.clocks.monotonic()
             host.disk.flush()
@@ -360,19 +384,20 @@ class Driver:
             peer.saved(clock)
             self.perform(host, peer, clock)
 
-    def _answer(self, host: Host, peer: Peer, asked: QueryAsked) -> None:
-        """The user of a process answers a query, if that process still runs."""
+    def _respond_to_query(self, host: Host, peer: Peer, query: QueryAsked) -> None:
+        """Answer or decline a query as the application, unless the process is paused or gone."""
         if host.peer is not peer or host.paused:
             return
         clock = host.clocks.monotonic()
-        self.say(host, repr(asked.id))
-        _, declines = self.manners[asked.id.asker, asked.id.number]
+        self.say(host, repr(query.id))
+        _, declines = self.query_behaviors.get((query.id.asker, query.id.number), (0, False))
         if declines:
-            peer.decline(asked.id, clock)
+            peer.decline(query.id, clock)
         else:
-            answer = [host.name, asked.id.number, asked.topic]  # no two of a run are equal
-            self.watch.queries.given(host, asked, answer, self.queue.now)
-            peer.answer(asked.id, answer, clock)
+            # Each response in a run is unique, so that the checker can identify it.
+            answer = [host.name, query.id.number, query.topic]
+            self.watch.queries.given(host, query, answer, self.queue.now)
+            peer.answer(query.id, answer, clock)
         self.perform(host, peer, clock)
 
     def _send(self, host: Host, datagram: bytes, address: Address) -> None:
@@ -381,106 +406,132 @@ class Driver:
         if self.trace.log is not None:
             self.wiretap.sent(host.process, datagram)
         self.watch.channel.sent(host, datagram, now, calm=self.calm)
-        target = self._at_address.get(address)
+        target = self._hosts_by_address.get(address)
         if target is None:
-            self.trace.record(now, Kind.LOSE, host.index, NOBODY, datagram, self._at)
+            self.trace.record(now, Kind.LOSE, host.index, NOBODY, datagram, self._cause)
             return
-        copies = self.network.carry(host.index, target.index, datagram, now)
+        arrivals = self.network.carry(host.index, target.index, datagram, now)
         if not self.network.intact:
-            self._record(host, target, datagram, now)
-        if not copies:
-            lost = self.trace.record(now, Kind.LOSE, host.index, target.index, datagram, self._at)
-            takes = self.network.rejected(host.index, target.index, now)
-            if takes is not None:
-                self.queue.put(now + takes, self._bounce, host, datagram[:QUOTED], target, lost)
-        for delay, copy, bent in copies:
-            if bent:
-                self.watch.channel.altered(copy)
-            self.queue.put(now + delay, self._arrive, target, copy, host, host.seen_as, self._at)
+            self._maybe_schedule_replay(host, target, datagram, now)
+        if not arrivals:
+            lost = self.trace.record(
+                now, Kind.LOSE, host.index, target.index, datagram, self._cause
+            )
+            icmp_delay = self.network.rejected(host.index, target.index, now)
+            if icmp_delay is not None:
+                self.queue.put(
+                    now + icmp_delay, self._on_icmp_error, host, datagram[:QUOTED], target, lost
+                )
+        for delay, contents, is_altered in arrivals:
+            if is_altered:
+                self.watch.channel.altered(contents)
+            self.queue.put(
+                now + delay, self._arrive, target, contents, host, host.seen_as, self._cause
+            )
 
-    def _record(self, host: Host, target: Host, datagram: bytes, now: int) -> None:
-        """Somebody may record a datagram, and repeat it."""
-        again = self.network.repeated(host.index, target.index)
-        if again is not None:
-            after, index = again
+    def _maybe_schedule_replay(self, host: Host, target: Host, datagram: bytes, now: int) -> None:
+        """Apply the `replay` fault, in which an attacker records a datagram and resends it."""
+        replay = self.network.draw_replay(host.index, target.index)
+        if replay is not None:
+            delay, index = replay
             self.watch.replays.recorded(target, datagram)
-            other = self.hosts[index]
-            self.queue.put(now + after, self._repeat, host, other, datagram, host.seen_as, self._at)
+            recipient = self.hosts[index]
+            self.queue.put(
+                now + delay, self._replay, host, recipient, datagram, host.seen_as, self._cause
+            )
 
     def set_timer(self, host: Host) -> None:
-        """Put the timer of a process into the event queue, if it is sooner than the one there.
+        """Schedule the timer of a process, if its deadline is earlier than the scheduled timer.
 
-        A later deadline needs no new entry: the timer fires too early and sets itself again. So a
-        deadline that moves back a thousand times costs one entry.
+        A later deadline needs no new queue entry, because the existing timer fires early and
+        reschedules itself. Postponing a deadline a thousand times therefore costs a single entry.
         """
         if host.peer is None or host.paused or host.busy_until is not None:
             return
-        wanted = host.peer.next_wake
-        if wanted is None:
+        deadline = host.peer.next_wake
+        if deadline is None:
             return
-        due = host.clocks.virtual(wanted)
-        if host.due is None or due < host.due:
-            host.due = max(self.queue.now, due)
-            self.queue.put(host.due, self._wake, host)
+        due = host.clocks.virtual(deadline)
+        if host.timer_due is None or due < host.timer_due:
+            host.timer_due = max(self.queue.now, due)
+            self.queue.put(host.timer_due, self._on_timer, host)
 
     def rebind(self, host: Host, *, forwarded: bool) -> None:
-        """Let a NAT give a host a new address, where its datagrams come from.
+        """Assign a new NAT address to `host`, as the source of its datagrams.
 
-        Datagrams to the previous address are lost, and so are those to the address that the member
-        itself tells, unless the NAT forwards it.
+        Datagrams to the previous NAT address are lost. Datagrams to the member's advertised address
+        are also lost, unless `forwarded` is true.
         """
         self.disturb(Kind.REBIND, host.index, payload=b"%d" % forwarded)
         self.befell["rebound"] += 1
         if host.seen_as != host.address:
-            del self._at_address[host.seen_as]
-        low = len(self._given) + 1
-        host.seen_as = Address(f"100.{64 + (low >> 16)}.{low >> 8 & 255}.{low & 255}", NAT_PORT)
-        self._at_address[host.seen_as] = self._given[host.seen_as] = host
+            del self._hosts_by_address[host.seen_as]
+        number = len(self._nat_addresses) + 1
+        host.seen_as = Address(
+            f"100.{64 + (number >> 16)}.{number >> 8 & 255}.{number & 255}", NAT_PORT
+        )
+        self._hosts_by_address[host.seen_as] = self._nat_addresses[host.seen_as] = host
         if forwarded:
-            self._at_address[host.address] = host
+            self._hosts_by_address[host.address] = host
         else:
-            self._at_address.pop(host.address, None)
+            self._hosts_by_address.pop(host.address, None)
 
     def forward_all(self) -> None:
-        """Give every address that a host ever had back to it: members may have told each other any
-        of them, and a member that knows none that works could never be called.
-        """
-        self._at_address |= self._given
-        for host in self.hosts:
-            self._at_address[host.address] = host
+        """Make every address that a host has ever had reachable again.
 
-    def _forgotten_by_nat(self, index: int) -> None:
-        host, at = self.hosts[index], self._at
-        self.rebind(host, forwarded=host.address in self._at_address)
-        self._at = at  # the datagram is caused by what its sender does, not by the NAT
+        Members may have learned any of these addresses. Without this, a member that knows only
+        stale addresses could never reconnect.
+        """
+        self._hosts_by_address |= self._nat_addresses
+        for host in self.hosts:
+            self._hosts_by_address[host.address] = host
+            if host.address_from is AddressFrom.GUESS:
+                self._hosts_by_address[host.guessed_address] = host
+
+    def _on_nat_rebind(self, index: int) -> None:
+        host, cause = self.hosts[index], self._cause
+        self.rebind(host, forwarded=host.address in self._hosts_by_address)
+        # The cause of the datagram is the sender's current event, not the rebind.
+        self._cause = cause
 
     def disturb(
         self, kind: Kind, node: int = NOBODY, peer: int = NOBODY, payload: bytes = b""
     ) -> None:
-        """Record a fault. Promises that only hold without faults are not checked from now on."""
+        """Record a fault, and stop checking the invariants that hold only in fault-free runs."""
         self.calm = False
-        self.disturbed = self.queue.now
+        self.last_fault_at = self.queue.now
         self.watch.departures.disturbed()
-        self._at = self.trace.record(self.queue.now, kind, node, peer, payload)
+        self._cause = self.trace.record(self.queue.now, kind, node, peer, payload)
 
     @property
-    def well(self) -> bool:
-        """Whether no fault is in force, and none has been for a while."""
+    def is_undisturbed(self) -> bool:
+        """Whether no fault is active and none has occurred for `RECOVERY_PROBE_INTERVALS`."""
         network, now = self.network, self.queue.now
-        clear = not (network.cuts or network.faults.chancy or network.faults.silent)
-        quick = nanoseconds(network.faults.delay, "delay") <= DELAY_CALM_MAX
-        able = not any(h.paused or h.service or h.clocks.drifts for h in self.hosts)
-        rested = now - self.disturbed > REST_INTERVALS * self.hosts[0].timing.probe_interval
-        return clear and quick and able and rested and not network.tuned
+        is_network_ok = not (network.cuts or network.faults.chancy or network.faults.silent)
+        is_latency_ok = nanoseconds(network.faults.delay, "delay") <= MAX_CALM_DELAY_NS
+        are_hosts_ok = not any(h.paused or h.service or h.clocks.drifts for h in self.hosts)
+        has_recovered = (
+            now - self.last_fault_at
+            > RECOVERY_PROBE_INTERVALS * self.hosts[0].timing.probe_interval
+        )
+        return (
+            is_network_ok
+            and is_latency_ok
+            and are_hosts_ok
+            and has_recovered
+            and not network.has_link_overrides
+        )
 
-    # What users and operators do.
+    # Application and operator actions.
 
-    def say(self, host: Host, words: str, kind: Kind = Kind.SAY) -> None:
-        """Record what the user or the operator of a node does, which is no fault."""
+    def say(self, host: Host, description: str, kind: Kind = Kind.SAY) -> None:
+        """Record an application or operator action. Unlike `disturb`, this is not a fault."""
         now = self.queue.now
-        self._at = self.trace.record(now, kind, host.index, payload=words.encode())
+        self._cause = self.trace.record(now, kind, host.index, payload=description.encode())
         self.watch.channel.busy = now
 
 
-def _ended(host: Host) -> SimError:
-    return SimError(f"{host.name} no longer runs: this value belongs to a process that ended")
+def _exited_error(host: Host) -> SimError:
+    return SimError(
+        f"cannot modify this value: its process on {host.name} has exited or is leaving"
+    )

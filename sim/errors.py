@@ -1,4 +1,4 @@
-"""The errors of a simulation. All are a `SimError`, so one `except` covers the package."""
+"""Exceptions raised by the simulator. All derive from `SimError`."""
 
 from __future__ import annotations
 
@@ -7,19 +7,26 @@ from typing import Any
 
 
 class SimError(Exception):
-    """The call asks for something impossible. Nothing has changed."""
+    """A simulator call was invalid and had no effect. Also the base of all simulator errors."""
 
 
-class SimTimeout(SimError, TimeoutError):  # noqa: N818  # the public name
-    """A condition did not hold in time. The simulation stands where it stopped and can go on."""
+class SimTimeout(SimError, TimeoutError):  # noqa: N818  # The name is public.
+    """A condition did not become true before the timeout. The simulation can still continue."""
 
 
-class InvariantViolation(SimError, AssertionError):  # noqa: N818  # as above
-    """A promise of the protocols was broken: a bug in coterie. The message has the command that
-    replays it.
+class InvariantViolation(SimError, AssertionError):  # noqa: N818  # The name is public.
+    """A protocol guarantee was violated, which indicates a bug in coterie.
 
-    `invariant` is its name, `node` the node that broke it, `time` the virtual second, `detail` what
-    was seen there, and `replay` the command that brings it back.
+    The message includes the command that reproduces the violation.
+
+    Attributes:
+        invariant: The name of the invariant.
+        words: A description of the invariant.
+        detail: The observation that violates the invariant.
+        node: The node at which the violation was detected.
+        time: The virtual time of the violation, in seconds.
+        seed: The seed of the run.
+        replay: The command that reproduces the violation.
     """
 
     def __init__(
@@ -46,11 +53,11 @@ class InvariantViolation(SimError, AssertionError):  # noqa: N818  # as above
         self.replay = replay
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickled as its arguments."""
+        """Support pickling, which by default cannot handle keyword-only arguments."""
         names = ("invariant", "words", "detail", "node", "time", "seed", "replay")
         return partial(type(self), **{name: getattr(self, name) for name in names}), (), vars(self)
 
     def to_data(self) -> dict[str, Any]:
-        """What was broken, where and when, as JSON data."""
+        """Return the invariant, description, detail, node and time as JSON-compatible data."""
         names = ("invariant", "words", "detail", "node", "time")
         return {name: getattr(self, name) for name in names}

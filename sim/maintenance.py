@@ -1,5 +1,6 @@
-"""Plan steps that maintain the data of a node: erase, backup, restore, expiry and cache
-invalidation. Each does what `Node` does for the same call, without the files and the waiting.
+"""Plan steps for data maintenance: erasure, backup, restore, expiry and cache invalidation.
+
+Each function mirrors the corresponding `Node` method, without the file I/O and the waiting.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ def erase(node: Handle, name: str, key: str | None) -> bool:
     store = node._speaking().store
     try:
         keys = keys_of(store, name, key, prefix=False)
-    except ValueError:  # the value has no keys
+    except ValueError:  # This type of value has no keys.
         return False
     if not store.remove(keys):
         return False
@@ -37,7 +38,12 @@ def purge(node: Handle, name: str) -> bool:
     dot, key = node._world.erasures.get(name, (None, None))
     if dot is None or dot not in store.stable:
         return False
-    remove_counter_tombstones(store, name, key, prefix=False)
+    checker = node._world.watch.data.lanes
+    checker.is_purging = True
+    try:
+        remove_counter_tombstones(store, name, key, prefix=False)
+    finally:
+        checker.is_purging = False
     return True
 
 
@@ -54,20 +60,21 @@ def join(node: Handle, other: Handle) -> bool:
     peer, addresses = node._speaking(), [other._host.address]
     if node.name == other.name:
         return False
-    peer.join(addresses, node._clock, gone=addresses)  # as after a change of a DNS record
+    # Simulate a changed DNS record for the join addresses.
+    peer.join(addresses, node._clock, gone=addresses)
     peer.call_again(peer.silent(addresses), node._clock)
     node._perform(peer)
     return True
 
 
 def notice_exit(node: Handle, other: Handle) -> bool:
-    """Tell the node that the process of `other` has exited. Return False if it has not."""
-    peer, watch = node._speaking(), node._world.watch
-    boot = watch.exemptions.boots.get(other._host.index)
+    """Notify `node` that the process of `other` has exited. Return False if it has not exited."""
+    peer, checkers = node._speaking(), node._world.watch
+    boot = checkers.exemptions.boots.get(other._host.index)
     if boot is None or boot.exited is None:
         return False
     node._disturb(Kind.SAY, f"learns that {other.name} has exited")
-    watch.verdicts.exit_reported(node._host, boot.peer._membership.me)
+    checkers.verdicts.exit_reported(node._host, boot.peer._membership.me)
     peer.ended(boot.peer.store.replica, node._clock)
     node._perform(peer)
     return True
@@ -85,30 +92,30 @@ def lose_services(node: Handle) -> bool:
 
 def garble(node: Handle, frames: int) -> bool:
     """Make the node send a malformed variant before each of its next `frames` frames."""
-    peer, world = node._speaking(), node._world
+    peer, driver = node._speaking(), node._world
     node._disturb(Kind.SAY, f"garbles {frames} messages")
-    world.network.intact = False
-    byzantine.garble(peer, stream(world.seed, node.name, "garble", world.queue.now), frames)
+    driver.network.intact = False
+    byzantine.garble(peer, stream(driver.seed, node.name, "garble", driver.queue.now), frames)
     return True
 
 
 def back_up(node: Handle) -> list[bytes]:
-    """Return the pieces of a backup."""
+    """Return the chunks of a backup of `node`."""
     backup = Backup(node._speaking().store)
     while backup.advance():
         pass
     return list(backup.pieces())
 
 
-def restore(node: Handle, pieces: list[bytes]) -> bool:
+def restore(node: Handle, chunks: list[bytes]) -> bool:
     """Merge a backup. Return False if the node is busy with a range sync."""
     peer = node._speaking()
-    state, parts = peer.whole_state(), ranges(pieces)
+    state, parts = peer.whole_state(), ranges(chunks)
     if not state.begin():
         return False
     node._say("restores a backup")
-    watch = node._world.watch
-    watch.exemptions.restored_copy(node._world.queue.now)
+    checkers = node._world.watch
+    checkers.exemptions.restored_copy(node._world.queue.now)
     while state.join(parts):
         pass
     state.end(node._clock)
@@ -117,20 +124,21 @@ def restore(node: Handle, pieces: list[bytes]) -> bool:
     return True
 
 
-def undelete(node: Handle, pieces: list[bytes]) -> bool:
-    """Write again what a backup has and the node lacks. Return whether there was anything.
+def undelete(node: Handle, chunks: list[bytes]) -> bool:
+    """Rewrite the entries of a backup that the node has deleted. Return whether there were any.
 
-    A node merges a backup before it undeletes, so this does nothing if the node lacks updates.
+    A real node merges the backup first, so this stops if the node is missing any of the backup's
+    updates.
     """
     store = node._speaking().store
-    again = Undelete(store)
-    for _, fragment in ranges(pieces):
+    undeleter = Undelete(store)
+    for _, fragment in ranges(chunks):
         if not store.context.covers(fragment.known):
             return False
-        again.take(fragment)
-    while again.finish():
+        undeleter.take(fragment)
+    while undeleter.finish():
         pass
-    return again.written > 0
+    return undeleter.written > 0
 
 
 def expire(node: Handle, name: str, seconds: float | None) -> bool:
@@ -155,14 +163,14 @@ def invalidate(node: Handle, key: str | None) -> bool:
 
 
 def damage(node: Handle, name: str, key: str) -> bool:
-    """Lose one entry of a map from memory without a trace. Return False if there is none."""
+    """Silently lose a map entry from memory. Return False if the entry does not exist."""
     store = node._speaking().store
-    full = section(b"", name, LWWMap) + encode_key(key)
-    if not store.shown(full):
+    full_key = section(b"", name, LWWMap) + encode_key(key)
+    if not store.shown(full_key):
         return False
     node._say(f"loses {key} of {name} from its memory")
-    node._world.watch.damaged(full, name, key)
-    del store.entries[full]
-    store.order.note(full)
-    store.hashes.changed[full] = None
+    node._world.watch.damaged(full_key, name, key)
+    del store.entries[full_key]
+    store.order.note(full_key)
+    store.hashes.changed[full_key] = None
     return True

@@ -1,4 +1,4 @@
-"""One node, as a scenario holds it: `sim["n3"]`."""
+"""The handle through which a scenario controls a single node: `sim["n3"]`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from coterie.gossip.wire.query_filter import where
 from coterie.sim.driver import FIRST, Driver
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.environment.clocks import drift
-from coterie.sim.environment.disk import Health, Snapshot, count
+from coterie.sim.environment.disk import Health, Snapshot, check_record_count
 from coterie.sim.environment.event_queue import SECOND, finite, nanoseconds
 from coterie.sim.environment.host import INBOX_MAX, Host
 from coterie.sim.environment.trace import Kind
@@ -35,25 +35,25 @@ from coterie.sim.errors import SimError
 from coterie.sim.invariants.coordination import RATE, key_of
 from coterie.sim.invariants.sharding import place_of
 
-SHARDED_FOR = 5 * SECOND
-"""So long the users of sharded maps wait."""
+SHARD_REQUEST_TIMEOUT_NS = 5 * SECOND
 
 T = TypeVar("T", bound=Replicated)
 
 
 class Handle(NamedValues):
-    """One node: its data and its members, as its own program sees them, and every fault of it.
+    """A simulated node: its data and membership view, and methods that inject faults.
 
-    Its data, its members and the faults of its process need a node that runs: from its start or
-    restart to its crash or leave. A paused one runs, and answers with its state when it was paused.
-    The faults of its machine (disk, clocks, processor and address) can happen at any time. Reading
-    changes nothing, not even the trace.
+    Reading data or members and injecting process faults require a running node, and raise
+    `SimError` otherwise. A node runs from its start or restart until it crashes or leaves. A paused
+    node counts as running and returns its state at the time of the pause, but methods that send
+    messages raise `SimError`. Host faults (disk, clocks, CPU and address) can be injected at any
+    time. Reading has no side effects, not even on the trace.
     """
 
     __slots__ = ("_host", "_world")
 
-    def __init__(self, world: Driver, host: Host) -> None:
-        self._world = world
+    def __init__(self, driver: Driver, host: Host) -> None:
+        self._world = driver
         self._host = host
 
     def __repr__(self) -> str:
@@ -68,34 +68,41 @@ class Handle(NamedValues):
 
     @property
     def running(self) -> bool:
-        """Whether the node runs; can be read at any time."""
+        """Whether the node is running. Can be read at any time."""
         return self._host.running
 
     @property
     def trouble(self) -> str:
-        """Why the node stopped by itself, or did not start; empty otherwise. Can be read at any
-        time.
+        """The error that stopped the node or prevented its start, or an empty string.
+
+        Can be read at any time.
         """
         return self._host.trouble
 
-    # Its data and its members.
+    # Data, membership and messaging.
 
     def members(self) -> dict[str, str]:
-        """The state of every member in this node's view, itself included, by name."""
+        """Return the state of each member in this node's view, including the node itself."""
         return {member.name: member.state for member in self._peer().members()}
 
     def open_value(self, name: str, kind: type[T]) -> T:
-        """The value called `name`, live; `CrdtError` when that name has another type."""
+        """Return the live replicated value called `name`.
+
+        Raises:
+            CrdtError: `name` exists with a type other than `kind`.
+        """
         return self._peer().open_value(name, kind)
 
     def names(self, prefix: str = "") -> dict[str, str]:
-        """The names that exist here, each with its type."""
+        """Return the type of each value at this node whose name starts with `prefix`."""
         return self._peer().names(prefix)
 
     @contextmanager
     def batch(self) -> Iterator[None]:
-        """Let the changes in a `with` block be seen by every other node all together or not at all;
-        if the block ends with an exception, none of them happens. No time may pass in it.
+        """Make the changes in a `with` block atomic.
+
+        Remote nodes see either all of the changes or none. If the block raises an exception, the
+        changes are discarded. Virtual time must not advance inside the block.
         """
         store, data = self._peer().store, self._world.watch.data
         since, outermost = store.context.last(store.replica), not store.in_batch
@@ -105,23 +112,32 @@ class Handle(NamedValues):
             data.batches.made(self._host, store, since)
 
     def drop(self, name: str) -> None:
-        """Remove all that this node has seen under a name; `KeyError` when there is nothing."""
+        """Remove everything that this node has seen under `name`.
+
+        Raises:
+            KeyError: `name` does not exist.
+        """
         with self.batch():
             self._peer().drop(name)
 
     def digest(self) -> str:
-        """The hash of the whole replicated state of this node."""
+        """Return the hash of this node's entire replicated state."""
         return self._peer().digest()
 
     def statistics(self) -> Statistics:
-        """What this process has sent and received since its start."""
+        """Return the traffic counters of the current process."""
         return self._peer().statistics()
 
     def broadcast(self, topic: str, payload: Any = None) -> int:
-        """Send an event to the users of all nodes; returns its number, from 1 in each boot.
+        """Send a user event to all nodes.
 
-        `ValueError` or `TypeError` for a payload that cannot be sent, `SimError` when too many
-        events are sent at one moment, and from a paused node.
+        Returns:
+            The event's sequence number, which restarts at 1 in each new process.
+
+        Raises:
+            ValueError: The payload is invalid or too large.
+            TypeError: The payload has an unsupported type.
+            SimError: Too many events were sent at the same time, or the node is paused.
         """
         peer, now = self._speaking(), self._world.queue.now
         try:
@@ -145,32 +161,46 @@ class Handle(NamedValues):
         decline: bool = False,
         zone: str = "",
     ) -> int:
-        """Send a query to the users of all nodes, or `only` of these; returns its number.
+        """Send a query, which the simulated application on each node answers.
 
-        A simulated user answers after `think` seconds with the name of its node and the topic, or
-        declines. With `zone`, only members whose tag `zone` matches that pattern are asked. The
-        errors are those of `broadcast`.
+        Each response contains the responder's name, the query number and the topic. This method
+        raises the same errors as `broadcast`.
+
+        Args:
+            topic: The topic of the query.
+            payload: Plain data to send with the query.
+            timeout: How long to collect responses, in seconds.
+            only: The nodes to query. By default, all nodes are queried.
+            relays: The number of members that also relay each response.
+            think: How long each application takes to respond, in seconds.
+            decline: Make each application decline the query instead of responding.
+            zone: Query only the members whose `zone` tag matches this pattern.
+
+        Returns:
+            The query number, for use with `answers`.
         """
-        peer, world, host = self._speaking(), self._world, self._host
-        took, wait = nanoseconds(think, "think"), nanoseconds(timeout, "timeout")
-        names = tuple(map(world.member_of, only))
+        peer, driver, host = self._speaking(), self._world, self._host
+        response_delay, timeout_ns = nanoseconds(think, "think"), nanoseconds(timeout, "timeout")
+        names = tuple(map(driver.member_of, only))
         patterns = {"zone": zone} if zone else None
-        chosen = where(names=names, patterns=patterns) if names or zone else None
+        query_filter = where(names=names, patterns=patterns) if names or zone else None
         try:
-            number = peer.query(topic, payload, wait, self._clock, where=chosen, relays=relays)
+            number = peer.query(
+                topic, payload, timeout_ns, self._clock, where=query_filter, relays=relays
+            )
         except TooManyEvents as error:
             raise SimError(f"{self.name}: {error}") from None
         self._say(f"{number} {topic} {payload!r}?")
-        world.manners[peer.name, number] = took, decline
-        world.watch.broadcasts.said(
-            host, peer, number, topic, payload, world.queue.now, names, is_filtered=bool(zone)
+        driver.query_behaviors[peer.name, number] = response_delay, decline
+        driver.watch.broadcasts.said(
+            host, peer, number, topic, payload, driver.queue.now, names, is_filtered=bool(zone)
         )
-        world.watch.queries.asked(host, number, self._clock + wait)
+        driver.watch.queries.asked(host, number, self._clock + timeout_ns)
         self._perform(peer)
         return number
 
     def answers(self, query: int) -> dict[str, Any]:
-        """The answers to a query of this process so far, by the node that answered."""
+        """Return the responses received so far to this process's query `query`, by responder."""
         self._peer()
         return {
             effect.responder: effect.payload
@@ -179,7 +209,7 @@ class Handle(NamedValues):
         }
 
     def set_tags(self, tags: Mapping[str, str]) -> bool:
-        """Set the tags that other members see; False when the node has these already."""
+        """Replace this member's tags. Return False if the tags are unchanged."""
         peer = self._speaking()
         if peer.tags == dict(tags):
             return False
@@ -188,10 +218,10 @@ class Handle(NamedValues):
         self._world.set_timer(self._host)
         return True
 
-    # Who is present, who owns a key, and who leads.
+    # Presence, services, ownership, elections, rate limits and sharded maps.
 
     def arrive(self, topic: str, entry: str) -> bool:
-        """Add an entry to a topic of presence; it belongs to this process."""
+        """Add `entry`, owned by this process, to the presence topic `topic`."""
         peer = self._speaking()
         self._say(f"{entry} arrives in {topic}")
         peer.presences.add(topic, entry)
@@ -199,7 +229,7 @@ class Handle(NamedValues):
         return True
 
     def depart(self, topic: str, entry: str) -> bool:
-        """Remove an entry that this process has added; False when there is none."""
+        """Remove a presence entry. Return False if this process has not added the entry."""
         peer = self._speaking()
         if not self._world.watch.coordination.departs(self._host, topic, entry):
             return False
@@ -208,11 +238,11 @@ class Handle(NamedValues):
         return True
 
     def present(self, topic: str) -> list[Any]:
-        """The entries that are present in a topic, as seen from here."""
+        """Return the entries of a presence topic in this node's view."""
         return self._peer().presences.entries(topic)
 
     def offer(self, name: str) -> bool:
-        """Register an instance of a service at this node; the name replaces an earlier one."""
+        """Register an instance of the service `name`, replacing this node's previous instance."""
         peer = self._speaking()
         record = self._world.watch.services.offers(self._host, peer, name)
         self._say(f"offers {name} as {record.port}")
@@ -220,7 +250,7 @@ class Handle(NamedValues):
         return True
 
     def withdraw(self, name: str) -> bool:
-        """Deregister it; False when there is none."""
+        """Deregister this node's instance of the service `name`. Return False if there is none."""
         peer = self._speaking()
         if not self._world.watch.services.withdraws(self._host, peer, name):
             return False
@@ -229,148 +259,166 @@ class Handle(NamedValues):
         return True
 
     def offering(self, name: str) -> list[str]:
-        """The nodes that offer a service, as seen from here: also those that failed lately."""
+        """Return the nodes known to provide the service `name`, including recently failed nodes."""
         return sorted(found.member for found in self._peer().services.found(name))
 
     def owner(self, key: str) -> str | None:
-        """The name of the node that owns a key, as seen from here."""
+        """Return the name of the node that owns `key` in this node's view."""
         return self._peer().ownership.owner(key)
 
     def stand(self, name: str, *, majority: bool = False) -> bool:
-        """Become a candidate for a leadership; False when this process is one."""
-        peer, world, host = self._speaking(), self._world, self._host
-        held = world.watch.coordination.candidacies.setdefault((host.index, host.boots), {})
-        if name in held and not held[name].over:
+        """Become a candidate in the election `name`. Return False if already a candidate."""
+        peer, driver, host = self._speaking(), self._world, self._host
+        candidacies = driver.watch.coordination.candidacies.setdefault((host.index, host.boots), {})
+        if name in candidacies and not candidacies[name].over:
             return False
 
         def notify() -> None:
-            if held[name].leads:
-                world.watch.coordination.leads(host, peer, held[name], world.queue.now)
+            if candidacies[name].leads:
+                driver.watch.coordination.leads(host, peer, candidacies[name], driver.queue.now)
 
         self._say(f"stands for {name}")
-        held[name] = peer.elections.stand(name, self._clock, majority=majority, notify=notify)
+        candidacies[name] = peer.elections.stand(
+            name, self._clock, majority=majority, notify=notify
+        )
         self._perform(peer)
         return True
 
     def resign(self, name: str) -> bool:
-        """Be no candidate any more; False when this process is none."""
+        """Withdraw from the election `name`. Return False if this process is not a candidate."""
         peer, host = self._speaking(), self._host
-        held = self._world.watch.coordination.candidacies.get((host.index, host.boots), {})
-        if name not in held or held[name].over:
+        candidacies = self._world.watch.coordination.candidacies.get((host.index, host.boots), {})
+        if name not in candidacies or candidacies[name].over:
             return False
         self._say(f"resigns from {name}")
-        peer.elections.resign(held[name])
+        peer.elections.resign(candidacies[name])
         self._perform(peer)
         return True
 
     def leader(self, name: str) -> str | None:
-        """The name of the node that leads, as seen from here."""
+        """Return the leader of the election `name` in this node's view, or None."""
         found = self._peer().elections.leader(name)
         return None if found is None else found[0]
 
     def leads(self, name: str) -> bool:
-        """Whether this process leads, as far as it knows."""
+        """Return whether this process believes that it is the leader of the election `name`."""
         self._peer()
-        held = self._world.watch.coordination.candidacies.get((self._host.index, self._host.boots))
-        return held is not None and name in held and held[name].leads
+        candidacies = self._world.watch.coordination.candidacies.get(
+            (self._host.index, self._host.boots)
+        )
+        return candidacies is not None and name in candidacies and candidacies[name].leads
 
     def hit(self, name: str, n: int = 1, *, exact: bool = False, per: float = 2.0) -> bool:
-        """Use a rate limit of ten in `per` seconds, and return whether the hit was admitted
-        immediately. An exact limit may ask other nodes first.
+        """Count `n` hits against the rate limit `name`, which allows ten hits per `per` seconds.
+
+        Returns:
+            Whether the hits were admitted immediately. An `exact` limit may have to contact remote
+            nodes first, and then decides later.
         """
-        peer, world, host = self._speaking(), self._world, self._host
-        count(n)
-        length = nanoseconds(per, "per")
+        peer, driver, host = self._speaking(), self._world, self._host
+        check_record_count(n)
+        window_ns = nanoseconds(per, "per")
         self._say(f"{n} uses of {name}")
         if not exact:
-            counted = peer.counts.add(key_of(name), length, n, RATE)
+            counted = peer.counts.add(key_of(name), window_ns, n, RATE)
             if counted is not None:
-                now, calm = world.queue.now, world.calm
-                world.watch.limits.admitted(host, peer, (name, length), n, now, calm=calm)
+                now, calm = driver.queue.now, driver.calm
+                driver.watch.limits.admitted(host, peer, (name, window_ns), n, now, calm=calm)
             return counted is not None
-        made: list[Hit] = []
+        hits: list[Hit] = []
 
-        def decided() -> None:
-            if made and made[0].admitted:
-                world.watch.limits.admitted_exactly(host, peer, (name, length), n, world.queue.now)
+        def on_decided() -> None:
+            if hits and hits[0].admitted:
+                driver.watch.limits.admitted_exactly(
+                    host, peer, (name, window_ns), n, driver.queue.now
+                )
 
-        made.append(peer.shares.hit(key_of(name), length, RATE, n, self._clock, decided))
-        decided()  # it may be decided already
+        hits.append(peer.shares.hit(key_of(name), window_ns, RATE, n, self._clock, on_decided))
+        # The hit may have been decided synchronously, before it was added to `hits`.
+        on_decided()
         self._perform(peer)
-        return made[0].admitted is True
+        return hits[0].admitted is True
 
     def sharded(self, verb: str, key: str) -> bool:
-        """Put, get, list or delete an entry of a sharded map. Each put writes a unique number, and
-        only the checkers see the results.
+        """Perform `verb` ("put", "get", "list" or "delete") on `key` in a sharded map.
+
+        Each put writes a unique number. Only the invariant checkers see the results.
         """
         peer, host, queue = self._speaking(), self._host, self._world.queue
-        watch = self._world.watch.sharding
-        watch.look(self._world.network, queue.now)
-        until, place = self._clock + SHARDED_FOR, place_of(key)
+        checker = self._world.watch.sharding
+        checker.look(self._world.network, queue.now)
+        deadline, location = self._clock + SHARD_REQUEST_TIMEOUT_NS, place_of(key)
         self._say(f"{verb} {key}")
         if verb == "list":
             peer.use_shards(
                 lambda sharded, now: sharded.entries_in(
-                    [place[0]], b"", until, now, lambda *_: None
+                    [location[0]], b"", deadline, now, lambda *_: None
                 ),
                 self._clock,
             )
         elif verb == "get":
-            expected = watch.expects(host, peer, key)
+            expected = checker.expects(host, peer, key)
 
-            def found(all_found: dict[Place, Found], _: int) -> None:
-                watch.found(host, key, expected, all_found.get(place), queue.now)
+            def on_found(results: dict[Place, Found], _: int) -> None:
+                checker.found(host, key, expected, results.get(location), queue.now)
 
             peer.use_shards(
-                lambda sharded, now: sharded.get([place], until, now, found), self._clock
+                lambda sharded, now: sharded.get([location], deadline, now, on_found), self._clock
             )
         else:
-            write = watch.writes(host, peer, key, queue.now, deletes=verb == "delete")
+            write = checker.writes(host, peer, key, queue.now, deletes=verb == "delete")
 
-            def done(error: Exception | None, _: int) -> None:
+            def on_done(error: Exception | None, _: int) -> None:
                 if error is None:
-                    watch.wrote(peer, key, write, queue.now)
+                    checker.wrote(peer, key, write, queue.now)
 
             value = DELETED if write.deletes else write.number
             peer.use_shards(
-                lambda sharded, now: sharded.put(*place, value, 0, until, now, done), self._clock
+                lambda sharded, now: sharded.put(*location, value, 0, deadline, now, on_done),
+                self._clock,
             )
         self._perform(peer)
         return True
 
     def force_leave(self, name: str) -> bool:
-        """Force a suspected or failed member to leave; False when there is no such member."""
+        """Force a suspected or failed member to leave. Return False if there is no such member."""
         peer = self._speaking()
         name = self._world.member_of(name)
-        gone = peer.force_leave(name, self._clock)
-        if gone:
+        was_forced = peer.force_leave(name, self._clock)
+        if was_forced:
             self._world.watch.forced_out(name)
             self._say(f"{name} is to be gone")
             self._perform(peer)
-        return gone
+        return was_forced
 
-    # The secrets of the cluster.
+    # Cluster secrets.
 
     def add_secret(self, secret: str) -> bool:
-        """Let in whoever has this secret, too; any text stands for one. False if it is valid, or if
-        this node does not know all members: they would have to come back.
+        """Add the secret called `secret` to the keyring. Any string can name a secret.
+
+        Returns:
+            False if the secret is already valid, if the keyring is full, or if this node does not
+            know all members. Unknown members would have to rejoin.
         """
         peer, key = self._speaking(), self._world.secret_of(secret)
-        full = len(peer.keys.ring.secrets) == SECRETS_MAX
-        if key in peer.keys.ring.secrets or full or not self._names_all():
+        is_keyring_full = len(peer.keys.ring.secrets) == SECRETS_MAX
+        if key in peer.keys.ring.secrets or is_keyring_full or not self._keyring_covers_all():
             return False
         self._say(f"adds the secret {secret}")
         peer.keys.add(key, self._clock)
-        self._keyed(peer)
+        self._after_keyring_change(peer)
         return True
 
     def remove_secret(self, secret: str) -> bool:
-        """Let nobody in with this secret any more; "first" is the one in the settings of all nodes.
-        False if it is the only one, or if running members do not hold the others yet; and for
-        "first" while this node does not know all that start with it.
+        """Remove the secret called `secret`. "first" names the initially configured secret.
+
+        Returns:
+            False if the secret is not valid, if it is the only secret, or if some running members
+            do not have the remaining secrets yet. For "first", also False while this node does not
+            know all the members that are configured with that secret.
         """
         peer, key = self._speaking(), self._world.secret_of(secret)
-        if secret == FIRST and not self._names_all():
+        if secret == FIRST and not self._keyring_covers_all():
             return False
         if {*peer.keys.ring.secrets} <= {key} or key not in peer.keys.ring.secrets:
             return False
@@ -378,53 +426,76 @@ class Handle(NamedValues):
             return False
         self._say(f"removes the secret {secret}")
         peer.keys.remove(key, self._clock)
-        self._keyed(peer)
+        self._after_keyring_change(peer)
         return True
 
     def expel(self, name: str, secret: str) -> bool:
-        """Throw a member out: this secret becomes the only one, and all other members get it. The
-        expelled process goes on running, with what it had. False if the secret is valid already,
-        or if this node does not know all members: it would throw out the others, too.
+        """Expel the member `name`, by making `secret` the only secret of all remaining members.
+
+        The expelled process keeps running with its old secrets and data.
+
+        Returns:
+            False if `name` is this node, if the secret is already valid, or if this node does not
+            know all members. Unknown members would be expelled too.
         """
         peer, key = self._speaking(), self._world.secret_of(secret)
-        if name == self.name or key in peer.keys.ring.secrets or not self._names_all():
+        if name == self.name or key in peer.keys.ring.secrets or not self._keyring_covers_all():
             return False
         self._disturb(Kind.SAY, f"expels {name} with the secret {secret}")
         self._world.expelled.add(name)
         self._world.watch.sharding.expelled.add(name)
         self._world.watch.forced_out(self._world.member_of(name))
         peer.keys.expel([self._world.member_of(name)], key, self._clock)
-        self._keyed(peer)
+        self._after_keyring_change(peer)
         return True
 
-    def _names_all(self) -> bool:
-        """Whether a keyring of this node names all that were not expelled. It names no member that
-        is unknown here, or that was forced to leave.
+    def _keyring_covers_all(self) -> bool:
+        """Return whether a keyring from this node would list every member that is not expelled.
+
+        A keyring omits members that this node does not know, or that were forced to leave.
         """
         keys = self._peer().keys
         named = {claim.name for claim in keys._known() if keys._stays(claim)}
         hosts, expelled = self._world.hosts, self._world.expelled
         return all(host.member in named or host.name in expelled for host in hosts)
 
-    def _keyed(self, peer: Peer) -> None:
-        self._world.network.intact = False  # members that hear of it later drop some datagrams
+    def _after_keyring_change(self, peer: Peer) -> None:
+        # Members that learn of the change late will drop some datagrams.
+        self._world.network.intact = False
         self._perform(peer)
 
     def lie(self, what: str, about: str, accuser: str) -> bool:
-        """Tell all members one of the `LIES` about another; False if that one is unknown here."""
-        peer, world = self._speaking(), self._world
-        about, accuser = world.member_of(about), world.member_of(accuser)
+        """Send a forged claim to all members, as a Byzantine member would.
+
+        Args:
+            what: The name of a lie in `LIES`.
+            about: The victim.
+            accuser: The member in whose name an accusation is made.
+
+        Returns:
+            False if this node does not know the victim, or has the same key as the victim.
+        """
+        peer, driver = self._speaking(), self._world
+        about, accuser = driver.member_of(about), driver.member_of(accuser)
         known, liar = peer._membership.get(about), peer._membership.identity
-        if known is None or known.key == liar.key:  # with a cloned disk, both have one key
+        # After a disk is cloned, the liar and the victim may have the same key.
+        if known is None or known.key == liar.key:
             return False
         self._disturb(Kind.SAY, f"lies: {what} {about} as {accuser}")
-        world.network.intact = False  # members have to drop some of these datagrams
+        # Members are expected to drop some of these datagrams.
+        driver.network.intact = False
         record = known._replace(state=State.ALIVE, accuser="", refused=False, proof=b"")
+        driver.watch.keys.lied_about.add(about)
         claim = LIES[what](record, liar, accuser)
-        said_by = peer._membership.get(accuser)  # perhaps a clone of the liar, with its key
-        if claim.state is State.FAILED and said_by is not None and said_by.key == liar.key:
-            world.watch.verdicts.condemned(accuser, claim)
-        for other in world.hosts:
+        # The accuser may be a clone of the liar, in which case the signature is valid.
+        accuser_claim = peer._membership.get(accuser)
+        if (
+            claim.state is State.FAILED
+            and accuser_claim is not None
+            and accuser_claim.key == liar.key
+        ):
+            driver.watch.verdicts.condemned(accuser, claim)
+        for other in driver.hosts:
             if other is not self._host:
                 recipient = Recipient(other.address, other.member)
                 peer._outbox.send(recipient, encode_claims([encode_claim(claim)]))
@@ -434,24 +505,27 @@ class Handle(NamedValues):
     def _speaking(self) -> Peer:
         peer = self._peer()
         if self._host.paused:
-            raise SimError(f"{self.name} is paused: it says nothing")
+            raise SimError(f"{self.name} cannot send while it is paused")
         return peer
 
     @property
     def _clock(self) -> int:
         return self._host.clocks.monotonic()
 
-    def _say(self, words: str) -> None:
-        self._world.say(self._host, words)
+    def _say(self, description: str) -> None:
+        self._world.say(self._host, description)
 
     def _perform(self, peer: Peer) -> None:
         self._world.perform(self._host, peer, self._clock)
 
-    def _disturb(self, kind: Kind, words: object = "") -> None:
-        self._world.disturb(kind, self._host.index, payload=str(words).encode())
+    def _disturb(self, kind: Kind, payload: object = "") -> None:
+        self._world.disturb(kind, self._host.index, payload=str(payload).encode())
 
     def heard(self, topic: str | None = None) -> list[tuple[str, Any]]:
-        """The events that this process got from all users, in order: (origin, payload)."""
+        """Return the user events that this process has received, in order, as (origin, payload).
+
+        If `topic` is given, return only the events with that topic.
+        """
         self._peer()
         return [
             (effect.origin, effect.payload)
@@ -460,110 +534,135 @@ class Handle(NamedValues):
         ]
 
     def unheard(self) -> int:
-        """How many events were reported to this process as lost."""
+        """Return the number of user events that were reported to this process as lost."""
         self._peer()
         lost = (each for each in self._host.received if isinstance(each, UserEventsLost))
         return sum(effect.missed for effect in lost)
 
-    # The faults of its process.
+    # Process faults.
 
     def crash(self, power: bool = False) -> None:
-        """End the process at once. With `power`, its host loses power too, and disk writes that
-        were not synced yet are lost.
+        """Kill the process immediately.
+
+        Args:
+            power: Also cut the host's power, which loses unsynced disk writes.
         """
         self._peer()
-        world, host = self._world, self._host
-        now, alone = world.queue.now, not power and world.well
+        driver, host = self._world, self._host
+        now, is_only_fault = driver.queue.now, not power and driver.is_undisturbed
         self._disturb(Kind.POWER_LOSS if power else Kind.CRASH)
-        if alone:
-            delay = nanoseconds(world.network.faults.delay, "delay")
-            world.watch.departures.crashed(host, now, delay)
+        if is_only_fault:
+            delay = nanoseconds(driver.network.faults.delay, "delay")
+            driver.watch.departures.crashed(host, now, delay)
         host.powered = not power
-        world.watch.ended(host, now)
-        host.forget()
+        driver.watch.ended(host, now)
+        host.reset_process_state()
         if power:
-            world.befell["writes lost"] += host.disk.lose_power(now)
+            driver.befell["writes lost"] += host.disk.lose_power(now)
 
     def restart(self, lose_disk: bool = False, disk: Snapshot | None = None) -> None:
-        """Start the node again after it ended: from its disk, from an empty one, or from `disk`, a
-        snapshot of this or another node.
+        """Start a new process after the node has crashed or left.
 
-        With a disk that is full or damaged it ends again at once; `trouble` says so.
+        By default, the process recovers from the host's disk. If the disk is full or corrupt, the
+        process exits immediately and `trouble` gives the reason.
+
+        Args:
+            lose_disk: Start from an empty disk.
+            disk: Start from this snapshot, which may come from any node.
+
+        Raises:
+            SimError: The node is running, or both `lose_disk` and `disk` were given.
         """
-        host, world = self._host, self._world
+        host, driver = self._host, self._world
         if host.running:
-            raise SimError(f"{self.name} is running: only a node that crashed or left can restart")
+            raise SimError(f"{self.name} is running: it must crash or leave before it can restart")
         if disk is not None and not isinstance(disk, Snapshot):
-            raise SimError(f"disk is what snapshot() returned, not {disk!r}")
+            raise SimError(f"disk must be the result of snapshot(), got {disk!r}")
         if lose_disk and disk is not None:
-            raise SimError("a node restarts from an empty disk or from a snapshot, not from both")
+            raise SimError("cannot restart with both lose_disk and a snapshot")
+        # Rejoining with the same disk after a graceful leave is not a fault.
         if not host.departed or lose_disk or disk is not None:
-            world.calm = False  # a member that left and comes back is not a fault
-        world.disturbed = world.queue.now
-        if host.peer is not None:  # it is still leaving
-            world.watch.ended(host, world.queue.now)
-        host.forget()
+            driver.calm = False
+        driver.last_fault_at = driver.queue.now
+        if host.peer is not None:  # The previous process is still leaving.
+            driver.watch.ended(host, driver.queue.now)
+        host.reset_process_state()
         if lose_disk or disk is not None:
-            world.watch.data.unsafe(host)
+            driver.watch.data.unsafe(host)
         if lose_disk:
             host.disk.wipe()
         if disk is not None:
             self._disturb(Kind.RESTORE, sorted(disk.records))
             host.disk.restore(disk)
-        world.restart(host)
+        driver.restart(host)
 
     def pause(self) -> None:
-        """Pause the process; without effect when it is paused already."""
+        """Pause the process. Has no effect if the process is already paused."""
         self._peer()
         if not self._host.paused:
             self._disturb(Kind.PAUSE)
             self._host.paused = True
-            self._host.due = None
+            self._host.timer_due = None
 
     def resume(self) -> None:
-        """Let a paused process go on; without effect when it is not paused."""
+        """Resume the process. Has no effect if the process is not paused."""
         self._peer()
         if self._host.paused:
             self._world.resume(self._host)
 
     def leave(self, handover: float = 0.0) -> None:
-        """Let the node leave and end. It no longer runs from now on, though its last datagrams
-        still go out. It waits up to `handover` seconds for another member to hold its data.
+        """Leave the cluster gracefully and exit.
+
+        The node stops counting as running immediately, although it still sends its last datagrams.
+
+        Args:
+            handover: The maximum time to wait for another member to receive this node's data, in
+                seconds.
+
+        Raises:
+            SimError: The node is paused or not running.
         """
-        peer, world = self._peer(), self._world
+        peer, driver = self._peer(), self._world
         if self._host.paused:
-            raise SimError(f"{self.name} is paused: resume it, then it can leave")
-        world.say(self._host, "", Kind.LEAVE)
-        wait = nanoseconds(handover, "handover")
-        world.watch.departures.leaves(self._host, peer, self._clock + wait, calm=world.calm)
-        world.watch.exemptions.leaves(self._host, world.queue.now)
-        peer.leave(self._clock, handover=wait)
+            raise SimError(f"{self.name} cannot leave while it is paused; call resume() first")
+        driver.say(self._host, "", Kind.LEAVE)
+        handover_ns = nanoseconds(handover, "handover")
+        driver.watch.departures.leaves(
+            self._host, peer, self._clock + handover_ns, calm=driver.calm
+        )
+        driver.watch.exemptions.leaves(self._host, driver.queue.now)
+        peer.leave(self._clock, handover=handover_ns)
         self._host.running = False
         self._perform(peer)
 
     def skew(self, seconds: float) -> None:
-        """Set the node's wall clock this far ahead of the true time; behind it, when negative."""
+        """Set the wall clock `seconds` ahead of the true time, or behind it if negative."""
         self._peer()
-        offset = round(finite(seconds, "a skew is a number of seconds") * SECOND)
+        offset = round(finite(seconds, "skew must be a number of seconds") * SECOND)
         self._disturb(Kind.SKEW, offset)
         self._host.clocks.set_wall(offset)
 
-    # The faults of its machine.
+    # Host faults.
 
     def drift(self, rate: float) -> None:
-        """Let both clocks gain this many seconds per second, or lose them when it is negative."""
+        """Make both clocks gain `rate` seconds per second. A negative rate slows the clocks."""
         gained = drift(rate)
         self._disturb(Kind.DRIFT, gained)
         self._host.clocks.set_drift(gained)
-        self._world.set_timer(self._host)  # its timer may be due sooner now
+        # A faster clock reaches the timer's deadline sooner.
+        self._world.set_timer(self._host)
 
     def jump(self, seconds: float, monotonic: bool = False) -> None:
-        """Move the wall clock by this much. With `monotonic`, move both clocks, forward only, as
-        when a machine wakes from a suspension that it did not notice.
+        """Move the wall clock forward by `seconds`, or backward if negative.
+
+        Args:
+            seconds: The size of the jump.
+            monotonic: Also move the monotonic clock, as when a host wakes from a suspend that the
+                process did not notice. `seconds` must not be negative.
         """
-        by = round(finite(seconds, "a jump is a number of seconds") * SECOND)
+        by = round(finite(seconds, "jump must be a number of seconds") * SECOND)
         if monotonic and by < 0:
-            raise SimError(f"a monotonic clock never goes back, not by {seconds!r} s")
+            raise SimError(f"a monotonic clock cannot go backward, got a jump of {seconds!r} s")
         self._disturb(Kind.JUMP, f"{by} {monotonic:d}")
         self._host.clocks.jump(by, monotonic=monotonic)
         if monotonic:
@@ -571,81 +670,98 @@ class Handle(NamedValues):
         self._world.set_timer(self._host)
 
     def slow(self, seconds: float, inbox: int = INBOX_MAX) -> None:
-        """Let the process need this long for every datagram and every timer; 0: no time.
+        """Make the process take `seconds` to handle each datagram and each timer.
 
-        Its socket holds `inbox` datagrams meanwhile, and loses the others.
+        Args:
+            seconds: The processing time per event. Zero restores normal speed.
+            inbox: The number of datagrams that the socket buffers. Excess datagrams are dropped.
         """
         if type(inbox) is not int or inbox < 1:
-            raise SimError(f"inbox is how many datagrams, from 1, not {inbox!r}")
+            raise SimError(f"inbox must be a positive integer, got {inbox!r}")
         service = nanoseconds(seconds, "seconds")
         self._disturb(Kind.SLOW, f"{service} {inbox}")
-        self._host.service, self._host.inbox_max = service, inbox
+        self._host.service, self._host.inbox_capacity = service, inbox
 
     def rebind(self, forwarded: bool = True) -> None:
-        """Let a NAT give the node a new address, where its datagrams come from. Answers to the
-        previous one are lost.
+        """Give the node a new source address, as when a NAT mapping changes.
 
-        Without `forwarded`, datagrams to the address that the node itself tells are lost too, so it
-        can only be answered; until it is forwarded again, or `sim.heal()`.
+        Replies to the previous address are lost.
+
+        Args:
+            forwarded: If false, datagrams to the node's advertised address are lost too, so the
+                node receives only replies. This lasts until a rebind with `forwarded=True`, or
+                until `sim.heal()`.
         """
         if type(forwarded) is not bool:
-            raise SimError(f"forwarded is true or false, not {forwarded!r}")
+            raise SimError(f"forwarded must be true or false, got {forwarded!r}")
         self._world.rebind(self._host, forwarded=forwarded)
 
     def disk(self, **health: float) -> None:
-        """Set how bad the disk is, until it is set again; the others are as usual.
+        """Replace the disk's fault settings. Omitted settings revert to their defaults.
 
-        `sync`: seconds until a transaction is safe; `torn`: the probability that an unsynced one is
-        lost with the power; `error`: that a sync fails; `capacity`: bytes that it holds, 0 for any
-        number. A node whose disk fails, or is full, stops.
+        A node stops when its disk fails or is full. The settings are:
+
+        * `sync`: seconds until a transaction is durable.
+        * `torn`: the probability that a power loss discards an unsynced transaction.
+        * `error`: the probability that a sync fails.
+        * `capacity`: the size of the disk in bytes, or 0 for unlimited.
+
+        Raises:
+            SimError: A setting is unknown or out of range.
         """
         known = Health.__slots__
         for key in health:
             if key not in known:
-                raise SimError(f"a disk has no {key!r}; it has {', '.join(known)}")
-        worse = Health(**health)
-        self._disturb(Kind.DISK, astuple(worse))
-        self._host.disk.health = worse
+                raise SimError(f"unknown disk setting {key!r}; expected one of {', '.join(known)}")
+        settings = Health(**health)
+        self._disturb(Kind.DISK, astuple(settings))
+        self._host.disk.health = settings
         self._world.watch.data.unsafe(self._host)
         if not self._host.disk.is_healthy:
             self._world.watch.exemptions.disk_failed(self._host)
 
     def rot(self, records: int = 1) -> int:
-        """Flip a bit in that many of the synced records; returns how many there were.
+        """Flip one bit in each of up to `records` synced records.
 
-        The next process notices the damage and refuses to start, as a real node does.
+        Like a real node, the next process detects the corruption and refuses to start.
+
+        Returns:
+            The number of records that were corrupted.
         """
-        world = self._world
-        rotten = self._host.disk.rot(count(records), world.queue.now)
-        self._disturb(Kind.ROT, rotten)
-        world.befell["rotten"] += len(rotten)
-        return len(rotten)
+        driver = self._world
+        corrupted_keys = self._host.disk.rot(check_record_count(records), driver.queue.now)
+        self._disturb(Kind.ROT, corrupted_keys)
+        driver.befell["rotten"] += len(corrupted_keys)
+        return len(corrupted_keys)
 
     def snapshot(self) -> Snapshot:
-        """The content of the disk now, for a restart from an old disk or from a cloned one."""
+        """Return a copy of the disk, for use with `restart` as an old or cloned disk."""
         return Snapshot(self._host.disk.read(self._world.queue.now), self._host.disk)
 
     def swap(self, other: Handle) -> bool:
-        """Exchange the disks of this node and another one, as volumes that are attached to other
-        machines. False if one of them still runs, or has no data directory.
+        """Exchange disks with `other`, as when volumes are attached to different hosts.
 
-        Also False if only one of them has a configured name. The other one would take that name
-        from the directory, and only an operator can resolve a conflict with a configured name.
+        Returns:
+            False if either node still has a process or has no data directory. Also False if exactly
+            one of the nodes has a configured name: the unnamed node would adopt that name from the
+            directory, and only an operator can resolve a conflict with a configured name.
         """
-        mine, theirs, watch = self._host, other._host, self._world.watch
-        if bool(mine.hostname) != bool(theirs.hostname):
+        host_a, host_b, checkers = self._host, other._host, self._world.watch
+        if bool(host_a.hostname) != bool(host_b.hostname):
             return False
-        if any(host.peer is not None or not host.boots or host.diskless for host in (mine, theirs)):
+        if any(
+            host.peer is not None or not host.boots or host.diskless for host in (host_a, host_b)
+        ):
             return False
-        self._world.disturb(Kind.SWAP, mine.index, theirs.index)
-        mine.disk, theirs.disk = theirs.disk, mine.disk
-        watch.data.swapped(mine, theirs)
-        watch.services.moved(mine.disk.identity, theirs.disk.identity)
+        self._world.disturb(Kind.SWAP, host_a.index, host_b.index)
+        host_a.disk, host_b.disk = host_b.disk, host_a.disk
+        checkers.data.swapped(host_a, host_b)
+        checkers.services.moved(host_a.disk.identity, host_b.disk.identity)
         return True
 
     def _peer(self) -> Peer:
         peer = self._host.peer
         if peer is None or not self._host.running:
-            ended = self._host.trouble or "it crashed or left"
-            raise SimError(f"{self.name} does not run: {ended}; restart() brings it back")
+            reason = self._host.trouble or "it crashed or left"
+            raise SimError(f"{self.name} is not running: {reason}; call restart() to start it")
         return peer

@@ -1,4 +1,4 @@
-"""The simulator, as a scenario uses it: with seconds, names, and errors for impossible calls."""
+"""The public API of the simulator, which takes seconds and node names and validates both."""
 
 from __future__ import annotations
 
@@ -18,53 +18,59 @@ from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import InvariantViolation, SimError, SimTimeout
 from coterie.sim.invariants import Broken, Invariant, StuckError
 from coterie.sim.node_handle import Handle
-from coterie.sim.partitions import Cut, Grudge, cut_name, grouped, severed
+from coterie.sim.partitions import Cut, Grudge, check_cut, check_groups, resolve_cut_name
 
 LOOK = SECOND // 20
-"""Virtual time between two looks at what a scenario waits for."""
+"""The virtual time between evaluations of the condition that a scenario is waiting for."""
 
 
-class Looked(Protocol):
-    """A node, as far as `disagreeing` looks at it."""
+class HasDigest(Protocol):
+    """The part of a node's interface that `disagreeing` needs."""
 
     @property
     def name(self) -> str:
-        """Its name."""
+        """The node's name."""
 
     def digest(self) -> str:
-        """The hash of its data."""
+        """Return the hash of the node's replicated state."""
 
 
-L = TypeVar("L", bound=Looked)
+NodeT = TypeVar("NodeT", bound=HasDigest)
 
 
-def disagreeing(nodes: Sequence[L], alive: Callable[[L], Iterable[str]], first: int = 0) -> int:
-    """The place of a node that sees other members alive than these nodes, or whose data differs
-    from that of another; -1 when all agree. The look begins with the node at `first`.
+def disagreeing(
+    nodes: Sequence[NodeT], alive: Callable[[NodeT], Iterable[str]], first: int = 0
+) -> int:
+    """Return the index of a node that has not converged, or -1 if all `nodes` have.
+
+    A node has not converged if `alive(node)` is not exactly the names of `nodes`, or if its digest
+    differs from the digest of the first node checked. The search starts at index `first`.
     """
     names, digest = sorted(node.name for node in nodes), ""
     for step in range(len(nodes)):
-        place = (first + step) % len(nodes)
-        digest = digest or nodes[place].digest()
-        if sorted(alive(nodes[place])) != names or nodes[place].digest() != digest:
-            return place
+        index = (first + step) % len(nodes)
+        digest = digest or nodes[index].digest()
+        if sorted(alive(nodes[index])) != names or nodes[index].digest() != digest:
+            return index
     return -1
 
 
 def alive(node: Handle) -> list[str]:
-    """The members that a node sees alive."""
+    """Return the names of the nodes that `node` considers alive."""
     nodes = {host.member: host.name for host in node._world.hosts if host.hostname and host.running}
     return [nodes.get(name, name) for name, state in node.members().items() if state == "alive"]
 
 
 def timed_out(timeout: float, now: int, seed: int) -> SimTimeout:
-    """The error of a scenario that waited in vain."""
+    """Return the error for a condition that did not become true within `timeout` seconds."""
     at = now / SECOND
-    return SimTimeout(f"not within {timeout} virtual seconds; now at {at} s, seed {seed}")
+    return SimTimeout(
+        f"condition not met within {timeout} virtual seconds (at {at} s, seed {seed})"
+    )
 
 
 class Cluster(ABC):
-    """What a scenario does to the network between its nodes, whatever runs on them."""
+    """Network fault injection, shared by `Simulation` and `coterie.sim.app.SimulatedCluster`."""
 
     _network: Network
     _trace: Trace
@@ -72,33 +78,38 @@ class Cluster(ABC):
     def __init__(self, nodes: int, seed: int, faults: Faults | None) -> None:
         how_many(nodes)
         if type(seed) is not int:
-            raise SimError(f"seed is an integer, not {seed!r}")
+            raise SimError(f"seed must be an integer, got {seed!r}")
         if faults is not None and not isinstance(faults, Faults):
-            raise SimError(f"faults is a Faults, not {faults!r}")
+            raise SimError(f"faults must be a Faults instance, got {faults!r}")
         self.seed = seed
         self.faults = Faults() if faults is None else faults
         self._indices = {f"n{index}": index for index in range(nodes)}
         self.cuts: dict[str, Cut] = {}
-        """The last cut of each name, in force or not."""
+        """The most recent cut with each name, whether active or healed."""
 
     @abstractmethod
     def _time(self) -> int:
-        """The virtual time, in nanoseconds."""
+        """Return the virtual time in nanoseconds."""
 
     def _disturb(self, kind: Kind, payload: bytes, a: int = NOBODY, b: int = NOBODY) -> None:
-        """Record a fault of the network, or of the way from one host to another."""
+        """Record a fault of the whole network, or of the link from host `a` to host `b`."""
         self._trace.record(self._time(), kind, a, b, payload)
 
     def partition(self, *groups: Collection[str], one_way: bool = False) -> None:
-        """Cut the network into groups that do not reach each other; nodes in no group form one
-        more.
+        """Split the network into groups that cannot reach each other.
 
-        This replaces the previous partition. With `one_way`, only what the first group sends to the
-        others is lost.
+        The new partition replaces the previous partition.
+
+        Args:
+            *groups: Collections of node names. Nodes that are in no group form an additional group.
+            one_way: Drop only the datagrams from the first group to the remaining nodes.
+
+        Raises:
+            SimError: A node does not exist or is in two groups.
         """
-        indices = grouped(groups, self._indices)
-        told = self._network.partition(indices, one_way=one_way, now=self._time())
-        self._disturb(Kind.PARTITION, told)
+        indices = check_groups(groups, self._indices)
+        payload = self._network.partition(indices, one_way=one_way, now=self._time())
+        self._disturb(Kind.PARTITION, payload)
 
     def cut(
         self,
@@ -108,27 +119,36 @@ class Cluster(ABC):
         flap: float = 0.0,
         refuses: bool = False,
     ) -> Cut:
-        """Cut these ways too, each from one node to another, until `heal()` of the returned cut.
+        """Block specific links, in addition to the partition and the existing cuts.
 
-        `sim.partitions` makes the usual shapes. A cut replaces the one of the same name; one
-        without a name gets one of its own. With `flap`, it is in force for that many seconds, then
-        open for as many, and so on. With `refuses`, it is a firewall that rejects: the sender is
-        told that no process has the port.
+        Args:
+            cut: (source, destination) pairs, or a mapping from each source to its blocked
+                destinations. `coterie.sim.partitions` builds the common shapes.
+            name: A cut replaces any existing cut with the same name. By default, a unique name is
+                generated.
+            flap: If nonzero, switch the cut off and on every `flap` seconds, starting with on.
+            refuses: Act as a rejecting firewall, which returns ICMP port unreachable to the sender.
+
+        Returns:
+            A handle whose `heal()` method removes this cut.
+
+        Raises:
+            SimError: A node does not exist, or an argument is invalid.
         """
-        ways = severed(cut, self._indices)
-        name = cut_name(name, self.cuts)
-        flap_for = nanoseconds(flap, "flap")
-        told = self._network.cut(name, ways, self._time(), flap_for, refuses=refuses)
-        self._disturb(Kind.CUT, told)
-        self.cuts[name] = Cut(name, self._network.cuts, self._mend)
+        blocked = check_cut(cut, self._indices)
+        name = resolve_cut_name(name, self.cuts)
+        flap_ns = nanoseconds(flap, "flap")
+        payload = self._network.cut(name, blocked, self._time(), flap_ns, refuses=refuses)
+        self._disturb(Kind.CUT, payload)
+        self.cuts[name] = Cut(name, self._network.cuts, self._heal_cut)
         return self.cuts[name]
 
-    def _mend(self, name: str) -> None:
+    def _heal_cut(self, name: str) -> None:
         self._trace.record(self._time(), Kind.MEND, payload=name.encode())
         del self._network.cuts[name]
 
     def heal(self) -> None:
-        """End the partition and every cut. Links keep what `link` set."""
+        """Remove the partition and all cuts. Faults set with `link` stay in effect."""
         self._trace.record(self._time(), Kind.HEAL)
         self._network.heal()
 
@@ -141,19 +161,45 @@ class Cluster(ABC):
         delay: float | None = None,
         **others: float | None,
     ) -> None:
-        """Set the faults of the direction from `a` to `b`, until they are set again: any of
-        `Faults`; the others are as everywhere.
+        """Override the faults of the one-way link from node `a` to node `b`.
+
+        Each call replaces the previous override. Faults that are not given revert to the
+        network-wide values.
+
+        Args:
+            a: The name of the sending node.
+            b: The name of the receiving node.
+            loss: The probability that a datagram is lost.
+            delay: The one-way latency, in seconds.
+            **others: Any additional fields of `Faults`.
+
+        Raises:
+            SimError: A node does not exist, `a` equals `b`, or a fault is invalid.
         """
-        way = named(a, self._indices), named(b, self._indices)
+        direction = named(a, self._indices), named(b, self._indices)
         if a == b:
-            raise SimError(f"a link has two ends, and both are {a}")
+            raise SimError(f"a link must connect two different nodes, got {a} twice")
         changed = self.faults.changed({"loss": loss, "delay": delay} | others)
-        self._disturb(Kind.LINK, repr(astuple(changed)).encode(), *way)
-        self._network.set_link(*way, changed)
+        self._disturb(Kind.LINK, repr(astuple(changed)).encode(), *direction)
+        self._network.set_link(*direction, changed)
 
 
 class Simulation(Cluster):
-    """A cluster of `nodes` members n0, n1, …, all started at time 0 and joining through n0."""
+    """A simulated cluster of members named n0, n1, and so on.
+
+    All members start at time 0 and join through n0.
+
+    Args:
+        nodes: The number of members.
+        seed: The seed that determines every random choice in the run.
+        faults: The network-wide faults. By default, the network is reliable.
+        keep: Retain every event in `log`.
+        timing: The protocol timing. The default is `Timing.lan()`.
+        boot: If false, no node starts until `boot()` is called.
+
+    Raises:
+        SimError: An argument is invalid.
+    """
 
     def __init__(
         self,
@@ -165,46 +211,47 @@ class Simulation(Cluster):
         timing: Timing | None = None,
         boot: bool = True,
     ) -> None:
-        """With `keep`, every event is kept in `log`. Without `timing`, it is that of one site.
-        Without `boot`, no node runs until `boot()`.
-        """
         super().__init__(nodes, seed, faults)
         if timing is not None and not isinstance(timing, Timing):
-            raise SimError(f"timing is a Timing, not {timing!r}")
+            raise SimError(f"timing must be a Timing instance, got {timing!r}")
         self._world = Driver(nodes, seed, self.faults, keep=keep, timing=timing)
         self._network, self._trace = self._world.network, self._world.trace
         self._handles = {host.name: Handle(self._world, host) for host in self._world.hosts}
         self._hosts = {host.name: host for host in self._world.hosts}
         self.snapshots: dict[str, Snapshot] = {}
-        """Snapshots of disks that a plan took, by their names."""
+        """The disk snapshots taken by plan steps, by name."""
         self.backups: dict[str, list[bytes]] = {}
-        """Backups that a plan made, by their names."""
+        """The backups made by plan steps, by name."""
         self._running = False
-        self._doubtful = 0  # the node that disagreed at the last `converged`
+        self._last_divergent = 0
         self.replay = ""
-        """The command that replays this run, if there is one; set by the caller."""
+        """The command that reproduces this run, if the caller has set one."""
         if boot:
             self.boot()
 
     def __getitem__(self, name: str) -> Handle:
-        """One node, by its name."""
+        """Return the node called `name`. Raise `KeyError` if there is no such node."""
         return self._handles[name]
 
     def __iter__(self) -> None:
-        """Refused: Python would count from 0 through `[]` otherwise. `nodes` lists them."""
-        raise TypeError("a Simulation is not iterable; its nodes are in .nodes")
+        """Raise `TypeError`, so that Python does not fall back to `sim[0]`, `sim[1]`, and so on."""
+        raise TypeError("a Simulation is not iterable; iterate over its .nodes instead")
 
     @property
     def nodes(self) -> tuple[Handle, ...]:
-        """Every node, from n0 on, also those that do not run."""
+        """All nodes in order, including nodes that are not running."""
         return tuple(self._handles.values())
 
     def boot(self) -> None:
-        """Start every node, at time 0: for a simulation that was made without `boot`, to prepare
-        something before the first datagram.
+        """Start all nodes of a simulation that was created with `boot=False`.
+
+        This lets a scenario set up faults before the first datagram is sent.
+
+        Raises:
+            SimError: The nodes have already been started.
         """
         if any(host.boots for host in self._hosts.values()):
-            raise SimError("the nodes were started already; restart() brings back one that ended")
+            raise SimError("the nodes have already been started; use restart() for a stopped node")
         self._world.boot()
 
     # Time.
@@ -215,14 +262,26 @@ class Simulation(Cluster):
         return self._world.queue.now / SECOND
 
     def run(self, seconds: float) -> None:
-        """Let this much virtual time pass, with every event in it."""
+        """Advance virtual time by `seconds`, processing all events in that period.
+
+        Raises:
+            SimError: `seconds` is invalid, or the simulation is already running.
+        """
         self._advance(self._world.queue.now + nanoseconds(seconds, "seconds"))
 
     def run_until(self, predicate: Callable[[Simulation], bool], timeout: float) -> float:
-        """Let time pass until `predicate(sim)` holds; returns the virtual seconds that this took.
+        """Advance virtual time until `predicate(sim)` is true.
 
-        The predicate is called at once, every 50 virtual milliseconds, and at the time limit.
-        Calling it leaves no trace.
+        Args:
+            predicate: Evaluated immediately, then every 50 virtual milliseconds, and once more at
+                the deadline. Polling does not affect the trace.
+            timeout: The maximum virtual time to wait, in seconds.
+
+        Returns:
+            The virtual seconds that elapsed.
+
+        Raises:
+            SimTimeout: The predicate was still false at the deadline.
         """
         queue = self._world.queue
         start = queue.now
@@ -234,10 +293,14 @@ class Simulation(Cluster):
         return (queue.now - start) / SECOND
 
     def at(self, seconds: float, action: Callable[[Simulation], object]) -> None:
-        """Call `action(sim)` when the virtual time is `seconds`, during a run."""
+        """Schedule `action(sim)` for the absolute virtual time `seconds`.
+
+        Raises:
+            SimError: That time is in the past.
+        """
         at = nanoseconds(seconds, "at")
         if at < self._world.queue.now:
-            raise SimError(f"{seconds} s is in the past: it is {self.now} s")
+            raise SimError(f"{seconds} s is in the past: the current time is {self.now} s")
         self._world.queue.put(at, action, self)
 
     def _time(self) -> int:
@@ -249,7 +312,7 @@ class Simulation(Cluster):
         self._world.disturb(kind, a, b, payload)
 
     def heal(self) -> None:
-        """End every cut, and let every NAT forward. Links keep what `link` set."""
+        """Remove all cuts and make every NAT forward. Faults set with `link` stay in effect."""
         super().heal()
         self._world.forward_all()
 
@@ -257,80 +320,92 @@ class Simulation(Cluster):
 
     @property
     def messages(self) -> int:
-        """Datagrams sent so far, also those that were lost."""
+        """The number of datagrams sent so far, including lost datagrams."""
         return self._world.messages
 
     @property
     def befell(self) -> Mapping[str, int]:
-        """How often each fault happened so far to a datagram, a disk or a process: "lost", "cut",
-        "inbox full", "rotten" and so on.
+        """The number of occurrences of each network, disk and process fault so far.
+
+        The keys include "lost", "cut", "inbox full" and "rotten".
         """
         return self._world.befell
 
     @property
     def events(self) -> list[tuple[float, str, MemberEvent]]:
-        """Every membership event at every node so far: (virtual seconds, node, event)."""
+        """All membership events at all nodes so far, as (virtual seconds, node, event)."""
         return self._world.events
 
     def unheard(self) -> list[tuple[str, str, Any]]:
-        """The broadcasts that a running node has neither heard nor reported as lost, of origins
-        that still run: (node, origin, payload). Empty some time after all nodes reach each other.
+        """Return the broadcasts that a running node has neither received nor reported as lost.
+
+        Only origins that are still running are included. The list becomes empty some time after all
+        nodes can reach each other.
+
+        Returns:
+            A list of (node, origin, payload).
         """
-        owed = self._world.watch.broadcasts.owed()
-        return [(host.name, origin, said.payload) for host, origin, _, said in owed]
+        undelivered = self._world.watch.broadcasts.owed()
+        return [(host.name, origin, event.payload) for host, origin, _, event in undelivered]
 
     @property
     def trace_hash(self) -> str:
-        """The hash of all events so far: the same in every run of the same seed and scenario."""
+        """The hash of all events so far. The same seed and scenario produce the same hash."""
         return self._world.trace.hexdigest()
 
     @property
     def log(self) -> Sequence[Record]:
-        """Every event so far, in order. `SimError` without `keep`."""
+        """All events so far, in order. Raises `SimError` unless `keep=True` was passed."""
         if self._world.trace.log is None:
-            raise SimError("events were not kept: Simulation(…, keep=True)")
+            raise SimError("cannot read the log: create the Simulation with keep=True")
         return self._world.trace.log
 
     @property
     def wiretap(self) -> Wiretap:
-        """Opens the datagrams in the `log`."""
+        """A decoder for the encrypted datagrams in `log`."""
         return self._world.wiretap
 
     def converged(self) -> bool:
-        """Whether every running node sees exactly the running nodes alive, and all digests are
+        """Return whether the running nodes agree on membership and data.
+
+        Each running node must see exactly the running nodes as alive, and all digests must be
         equal.
         """
         running = [handle for handle in self._handles.values() if handle.running]
-        # Begin with the node that disagreed last time: most looks end with the first one.
-        first = self._doubtful % max(1, len(running))
-        found = disagreeing(running, alive, first)
-        self._doubtful = max(found, 0)
-        return found < 0
+        # Start with the node that diverged last time, which usually ends the search immediately.
+        first = self._last_divergent % max(1, len(running))
+        divergent = disagreeing(running, alive, first)
+        self._last_divergent = max(divergent, 0)
+        return divergent < 0
 
     def violations(self) -> list[InvariantViolation]:
-        """Every invariant that is or was broken, as the exception that `check` raises."""
-        world = self._world
-        found = world.watch.examine(
-            world.hosts, world.queue.now, intact=world.network.intact, calm=world.calm
+        """Check all invariants, and return every violation found now or earlier in the run."""
+        driver = self._world
+        found = driver.watch.examine(
+            driver.hosts, driver.queue.now, intact=driver.network.intact, calm=driver.calm
         )
         return [self._violation(broken) for broken in found]
 
     def found(self) -> list[InvariantViolation]:
-        """Every invariant that was found broken during the run, without another check."""
+        """Return the violations detected during the run so far, without checking again."""
         return [self._violation(broken) for broken in self._world.watch.broken]
 
     def broke(self, invariant: Invariant, node: str, detail: str) -> None:
-        """Raise the `InvariantViolation` that the caller found now."""
+        """Raise an `InvariantViolation` that the caller has detected at the current time."""
         raise self._violation(Broken(invariant, node, self._world.queue.now, detail))
 
     def check(self) -> None:
-        """Check every invariant; `InvariantViolation` for the first that is broken."""
+        """Check all invariants.
+
+        Raises:
+            InvariantViolation: An invariant is or was violated. The first violation is raised.
+        """
         for violation in self.violations():
             raise violation
 
     def _advance(self, until: int) -> None:
         if self._running:
-            raise SimError("run is called from within a run; put down what follows with at()")
+            raise SimError("cannot call run() within a run; use at() to schedule later actions")
         self._running = True
         try:
             self._world.queue.advance(until)
@@ -347,16 +422,17 @@ class Simulation(Cluster):
             node=broken.node,
             time=broken.at / SECOND,
             seed=self.seed,
-            replay=self.replay or f"{self.command(self.now)}, with the same calls of your program",
+            replay=self.replay
+            or f"{self.command(self.now)}, plus the calls that your program made",
         )
 
     def command(self, seconds: float) -> str:
-        """The command that runs this cluster from its start, without a scenario."""
-        words = [
+        """Return the command that runs this cluster for `seconds`, without a scenario."""
+        arguments = [
             f"coterie sim run --nodes {len(self._hosts)} --seconds {seconds} --seed {self.seed}"
         ]
         for field in fields(self.faults):
             value = getattr(self.faults, field.name)
             if value != field.default:
-                words.append(f"--{field.name} {value}")
-        return " ".join(words)
+                arguments.append(f"--{field.name} {value}")
+        return " ".join(arguments)

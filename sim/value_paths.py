@@ -1,4 +1,4 @@
-"""The values that the users of a plan change, by name, or by a path within a map."""
+"""Locates the replicated values that plan steps modify, by name and by path within a map."""
 
 from __future__ import annotations
 
@@ -12,56 +12,56 @@ from coterie.crdt.schema import TYPES
 T = TypeVar("T", bound=Replicated)
 
 KINDS: Mapping[str, type[Replicated]] = {kind.NAME: kind for kind in TYPES.values()}
-"""Every replicated type, by its name."""
+"""All replicated types, by name."""
 
-NESTED = frozenset(kind.NAME for kind in ORMap.INSIDE.values())
-"""The types that a value within a map can have."""
+NESTABLE_TYPES = frozenset(kind.NAME for kind in ORMap.INSIDE.values())
+"""The names of the types that can be nested in an `ORMap`."""
 
 
-class Opens(Protocol):
-    """A holder of named values: a node, or its peer."""
+class ValueSource(Protocol):
+    """An object that holds named values, such as a node handle or a peer."""
 
     def open_value(self, name: str, kind: type[T]) -> T:
-        """The value called `name`."""
+        """Return the value called `name`."""
 
 
 class Place(NamedTuple):
-    """The place of a value."""
+    """The type and location of a replicated value."""
 
     kind: str
     name: str
     path: str = ""
-    """Its keys within the map of this name, joined by /; empty for the named value itself."""
+    """The keys within the map called `name`, joined by "/". Empty for a top-level value."""
 
     @property
     def words(self) -> str:
-        """The name of the value, with its path."""
+        """The name and the path, for use in messages."""
         return f"{self.name}/{self.path}" if self.path else self.name
 
-    def open(self, holder: Opens) -> Any:
-        """The live value; `CrdtError` when a value of another type is there."""
+    def open(self, source: ValueSource) -> Any:
+        """Return the live value. Raise `CrdtError` if the value exists with a different type."""
         if not self.path:
-            return holder.open_value(self.name, KINDS[self.kind])
+            return source.open_value(self.name, KINDS[self.kind])
         *outer, last = self.path.split("/")
-        around = holder.open_value(self.name, ORMap)
+        parent = source.open_value(self.name, ORMap)
         for key in outer:
-            around = around.map(key)
-        return getattr(around, "map" if self.kind == ORMap.NAME else self.kind)(last)
+            parent = parent.map(key)
+        return getattr(parent, "map" if self.kind == ORMap.NAME else self.kind)(last)
 
     def holds(self, other: Place, key: str) -> bool:
-        """Whether `other` is the value of this map under a key, or within that value."""
-        below = f"{self.path}/{key}" if self.path else key
-        return self.name == other.name and f"{other.path}/".startswith(f"{below}/")
+        """Return whether `other` is at or below `key` of this map."""
+        prefix = f"{self.path}/{key}" if self.path else key
+        return self.name == other.name and f"{other.path}/".startswith(f"{prefix}/")
 
 
-def same(one: Any, other: Any) -> bool:
-    """Whether two values of plain data are equal, where a NaN equals a NaN, which `==` denies."""
-    if one == other:
+def same(left: Any, right: Any) -> bool:
+    """Compare plain data like `==`, except that NaN equals NaN."""
+    if left == right:
         return True
-    if isinstance(one, float) and isinstance(other, float):
-        return isnan(one) and isnan(other)
-    if isinstance(one, Mapping) and isinstance(other, Mapping):
-        return one.keys() == other.keys() and all(same(one[key], other[key]) for key in one)
-    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(same, one, other))
+    if isinstance(left, float) and isinstance(right, float):
+        return isnan(left) and isnan(right)
+    if isinstance(left, Mapping) and isinstance(right, Mapping):
+        return left.keys() == right.keys() and all(same(left[key], right[key]) for key in left)
+    if isinstance(left, list | tuple) and isinstance(right, list | tuple):
+        return len(left) == len(right) and all(map(same, left, right))
     return False

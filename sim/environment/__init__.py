@@ -1,1 +1,1 @@
-"""The simulated machines and the network between them, in virtual time."""
+"""Simulated hosts and the network that connects them, in virtual time."""

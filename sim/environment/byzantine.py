@@ -1,8 +1,8 @@
-"""The claims of a Byzantine member: it holds the cluster's secret and its own key, and no other
-key.
+"""Forged claims and malformed frames from a Byzantine member.
 
-Each lie starts from what the liar knows of its victim, and is meant to harm it:
-`docs/guarantees.md` says what such a member can do, and what it cannot.
+The Byzantine member holds the cluster secret and its own signing key, but no other member's key.
+Each lie is a modified copy of the liar's record of the victim. `docs/guarantees.md` describes the
+harm that such a member can and cannot do.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.messages import Delta, decode_parcel
 
 Lie = Callable[[Claim, Identity, str], Claim]
-"""Makes a claim from the record of the victim, the key of the liar, and the name of the accuser."""
+"""Builds a forged claim from the victim's record, the liar's identity and the accuser's name."""
 
 
 def condemn(record: Claim, liar: Identity, accuser: str) -> Claim:
-    """The victim has failed. In the liar's own name this is an accusation like any other."""
+    """Declare the victim failed. If the liar is also the accuser, this is a valid accusation."""
     return liar.accused(record._replace(state=State.FAILED, accuser=accuser))
 
 
 def dismiss(record: Claim, liar: Identity, accuser: str) -> Claim:
-    """The victim was made to leave."""
+    """Claim that the victim was forced to leave."""
     return liar.accused(record._replace(state=State.LEFT, accuser=accuser))
 
 
 def retag(record: Claim, liar: Identity, _: str) -> Claim:
-    """The victim has other tags, with a greater incarnation, under the signature of the liar."""
+    """Replace the victim's tags at a higher incarnation, signed with the liar's key."""
     lie = record._replace(tags=(("lie", "yes"),), tags_hash=b"")
     return liar.signed(lie._replace(incarnation=record.incarnation + 1))
 
 
 def part(record: Claim, liar: Identity, _: str) -> Claim:
-    """The victim says itself that it has left."""
+    """Forge the victim's own announcement that it has left."""
     return liar.signed(record._replace(state=State.LEFT))
 
 
 LIES: Mapping[str, Lie] = {lie.__name__: lie for lie in (condemn, dismiss, retag, part)}
-"""Every lie by its name."""
+"""All lies, by the name used in plans."""
 
 
 WRONG_VALUES: tuple[object, ...] = (
@@ -62,23 +62,23 @@ MAX_GARBLE_ATTEMPTS = 8
 def garble(peer: Peer, random: Random, frames: int) -> None:
     """Make `peer` send a malformed variant before each of its next `frames` frames.
 
-    This stands for a member with a faulty encoder. Only variants that fail validation are sent,
-    because a valid one would be a lie, which has other guarantees.
+    This simulates a member with a faulty encoder. Only variants that fail validation are sent,
+    because a valid variant would be a lie, and lies are covered by different guarantees.
     """
     outbox = peer._outbox
     send = partial(type(outbox).send, outbox)
     remaining = frames
 
-    def send_with_variant(to: Destination, *honest: bytes) -> bytes:
+    def send_with_variant(to: Destination, *valid_frames: bytes) -> bytes:
         nonlocal remaining
-        if remaining and honest and len(honest[-1]) < outbox.room:
+        if remaining and valid_frames and len(valid_frames[-1]) < outbox.room:
             remaining -= 1
-            variants = (_mutated(honest[-1], random) for _ in range(MAX_GARBLE_ATTEMPTS))
+            variants = (_mutated(valid_frames[-1], random) for _ in range(MAX_GARBLE_ATTEMPTS))
             for variant in variants:
                 if len(variant) < outbox.room and _is_malformed(variant, peer):
                     send(to, variant)
                     break
-        return send(to, *honest)
+        return send(to, *valid_frames)
 
     outbox.send = send_with_variant  # type: ignore[method-assign]
 

@@ -1,7 +1,8 @@
-"""The two clocks of a host, made of virtual time: right, or wrong.
+"""The monotonic clock and the wall clock of a simulated host.
 
-Both run on one quartz, so a drift changes both. The wall clock can be set to any time; the
-monotonic clock only goes forward.
+Both clocks are derived from virtual time and share one oscillator, so drift affects both. The wall
+clock can be set to any time, whereas the monotonic clock only moves forward. All times are in
+nanoseconds.
 """
 
 from __future__ import annotations
@@ -10,22 +11,24 @@ from coterie.sim.environment.event_queue import SECOND, EventQueue, finite
 from coterie.sim.errors import SimError
 
 EPOCH = 1_893_456_000 * SECOND
-"""What an undisturbed wall clock shows at the start of a run: 2030-01-01, midnight UTC."""
+"""The time on a correct wall clock at the start of a run: 2030-01-01 00:00 UTC."""
 
 BILLION = 1_000_000_000
-DRIFT_MIN, DRIFT_MAX = -0.9, 9.0
-"""A clock runs between a tenth and ten times as fast as time. At -1 it would stand."""
+MIN_DRIFT, MAX_DRIFT = -0.9, 9.0
+"""A clock runs at 0.1 to 10 times the correct rate. A drift of -1 would stop the clock."""
 
 
 class Clocks:
-    """The monotonic clock, which protocols read `now` from, and the wall clock."""
+    """A host's wall clock, and the monotonic clock that supplies `now` to the protocols."""
 
     def __init__(self, queue: EventQueue, uptime: int) -> None:
         self._queue = queue
-        self._monotonic = uptime  # ahead of virtual time; at the start it differs by host
-        self._wall = EPOCH  # likewise
-        self._drift = 0  # nanoseconds gained per second
-        self._since = 0  # when it began to drift like this; what it gained before is in the above
+        # Each clock is virtual time plus an offset, plus the drift since `_drift_since`. Earlier
+        # drift is already included in the offsets.
+        self._monotonic_offset = uptime
+        self._wall_offset = EPOCH
+        self._drift = 0  # Nanoseconds gained per second.
+        self._drift_since = 0
         self._drifted = 0
 
     @property
@@ -40,58 +43,56 @@ class Clocks:
 
     @property
     def error(self) -> int:
-        """How far the wall clock is ahead of the true time."""
-        return self._wall - EPOCH + (self._drift and self._gain())
+        """The offset of the wall clock from the true time. Positive if the clock is ahead."""
+        return self._wall_offset - EPOCH + (self._drift and self._gain())
 
     @property
     def drifted(self) -> int:
-        """The total time that the clocks have gained and lost by drifting."""
+        """The cumulative drift. Time gained and time lost both add to the total."""
         return self._drifted + abs(self._gain())
 
     def monotonic(self) -> int:
-        """The clock that protocols read `now` from. Those of two hosts have no relation."""
-        return self._queue.now + self._monotonic + (self._drift and self._gain())
+        """Return the monotonic time. Readings from different hosts are not comparable."""
+        return self._queue.now + self._monotonic_offset + (self._drift and self._gain())
 
     def wall(self) -> int:
-        """The time of day on this host."""
-        return self._queue.now + self._wall + (self._drift and self._gain())
+        """Return the wall-clock time on this host."""
+        return self._queue.now + self._wall_offset + (self._drift and self._gain())
 
     def virtual(self, monotonic: int) -> int:
-        """The virtual time at which the monotonic clock shows `monotonic`, or the first at which it
-        shows more.
-        """
+        """Return the earliest virtual time at which the monotonic clock reaches `monotonic`."""
         if not self._drift:
-            return monotonic - self._monotonic
-        to_go = monotonic - self._monotonic - self._since
-        return self._since - (-to_go * BILLION // (BILLION + self._drift))
+            return monotonic - self._monotonic_offset
+        remaining = monotonic - self._monotonic_offset - self._drift_since
+        return self._drift_since - (-remaining * BILLION // (BILLION + self._drift))
 
     def set_wall(self, ahead: int) -> None:
         """Set the wall clock `ahead` nanoseconds ahead of the true time."""
-        self._wall = EPOCH + ahead - self._gain()
+        self._wall_offset = EPOCH + ahead - self._gain()
 
     def set_drift(self, drift: int) -> None:
-        """Let both clocks gain that many nanoseconds per second from now on."""
+        """Make both clocks gain `drift` nanoseconds per second from now on."""
         self._drifted = self.drifted
-        self._monotonic += self._gain()
-        self._wall += self._gain()
-        self._since = self._queue.now
+        self._monotonic_offset += self._gain()
+        self._wall_offset += self._gain()
+        self._drift_since = self._queue.now
         self._drift = drift
 
     def jump(self, by: int, *, monotonic: bool) -> None:
-        """Move the wall clock from where it is; with `monotonic` both, as after a suspension."""
-        self._wall += by
+        """Add `by` to the wall clock. With `monotonic`, advance both clocks, as a suspend does."""
+        self._wall_offset += by
         if monotonic:
-            assert by >= 0, "a monotonic clock never goes back"
-            self._monotonic += by
+            assert by >= 0, "a monotonic clock cannot go backward"
+            self._monotonic_offset += by
 
     def _gain(self) -> int:
-        return (self._queue.now - self._since) * self._drift // BILLION
+        return (self._queue.now - self._drift_since) * self._drift // BILLION
 
 
 def drift(seconds_per_second: object) -> int:
-    """A drift in nanoseconds per second; `SimError` for a rate that no clock can have."""
-    words = f"a drift is a number of seconds per second in {DRIFT_MIN}..{DRIFT_MAX}"
-    number = finite(seconds_per_second, words)
-    if not DRIFT_MIN <= number <= DRIFT_MAX:
-        raise SimError(f"{words}, not {seconds_per_second!r}")
+    """Convert a drift rate to nanoseconds per second. Raise `SimError` if it is out of range."""
+    requirement = f"drift must be between {MIN_DRIFT} and {MAX_DRIFT} seconds per second"
+    number = finite(seconds_per_second, requirement)
+    if not MIN_DRIFT <= number <= MAX_DRIFT:
+        raise SimError(f"{requirement}, got {seconds_per_second!r}")
     return round(number * BILLION)

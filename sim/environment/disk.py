@@ -1,12 +1,12 @@
-"""The disk of a host: writes lost with the power, failed syncs, a full disk, and rotten records.
+"""A simulated disk with lost writes, failed syncs, limited capacity and bit rot.
 
-A process that crashes loses no write: the kernel has it and brings it to the disk. A host that
-loses power loses the transactions since the last sync, each as a whole: a real node writes one
-transaction of SQLite per `Persist`, SQLite finds a torn one by its checksum, and that one and all
-later ones count as never written. A real node also keeps a checksum of all records, so a process
-refuses to start from a disk with a rotten record.
+A process crash loses no writes, because the kernel still flushes them to disk. A power loss
+discards unsynced transactions, each atomically. This matches a real node, which writes one SQLite
+transaction per `Persist`: SQLite detects a torn transaction by its checksum, and discards it along
+with all later transactions. A real node also stores a checksum of all records, so a simulated
+process refuses to start from a disk with a corrupt record.
 
-A node stops when its disk refuses a transaction, as the real node does.
+Like a real node, a simulated node stops when a transaction fails.
 """
 
 from __future__ import annotations
@@ -17,45 +17,51 @@ from dataclasses import dataclass
 from random import Random
 
 from coterie.sim.environment.event_queue import SECOND, nanoseconds
-from coterie.sim.environment.faults import amount, probability
+from coterie.sim.environment.faults import check_non_negative, check_probability
 from coterie.sim.environment.random_streams import stream
 from coterie.sim.errors import SimError
 
 SYNC_SECONDS = 0.25
-"""Seconds until a transaction is synced: late enough to lose writes, and well within the second
-after which a write is promised to survive any crash."""
+"""The default delay until a transaction is synced.
+
+The delay is long enough for a power loss to lose writes, but well below the one second after which
+a write is guaranteed to survive any crash.
+"""
 
 Records = tuple[tuple[bytes, bytes | None], ...]
-"""One transaction: key and value, None to delete the key."""
+"""The (key, value) pairs of a transaction. A value of None deletes the key."""
 
 
-class DiskFault(Exception):  # noqa: N818  # what the disk has, and not what its caller did
-    """A transaction was not saved; the message says why. The process has to end."""
+class DiskFault(Exception):  # noqa: N818  # An injected fault, not an error of the caller.
+    """A transaction could not be saved, so the process must stop. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Health:
-    """How bad a disk is."""
+    """The fault settings of a disk."""
 
     sync: float = SYNC_SECONDS
-    """Seconds until a transaction is safe from a loss of power; more on a slow disk."""
+    """Seconds until a transaction is safe from a power loss. Higher on a slow disk."""
     torn: float = 1.0
-    """The probability that an unsynced transaction is lost with the power, and all later ones with
-    it; lower for a disk that writes early."""
+    """The probability that a power loss discards an unsynced transaction, and with it all later
+    transactions. Lower on a disk that writes back early.
+    """
     error: float = 0.0
-    """The probability that a sync fails. Its transaction and all unsynced ones are lost."""
+    """The probability that a sync fails, which loses the new transaction and all unsynced
+    writes.
+    """
     capacity: float = 0.0
-    """Bytes of keys and values that the disk holds; 0: any number."""
+    """The maximum total size of keys and values, in bytes. Zero means unlimited."""
 
     def __post_init__(self) -> None:
         nanoseconds(self.sync, "sync")
-        probability(self.torn, "torn")
-        probability(self.error, "error")
-        amount(self.capacity, "capacity")
+        check_probability(self.torn, "torn")
+        check_probability(self.error, "error")
+        check_non_negative(self.capacity, "capacity")
 
 
 class Snapshot:
-    """The content of a disk at one moment, to be put into the same host later, or into another."""
+    """A copy of a disk's contents, which can be restored on any host."""
 
     def __init__(self, records: Mapping[bytes, bytes], source: Disk | None = None) -> None:
         self.records = dict(records)
@@ -64,47 +70,47 @@ class Snapshot:
 
 
 class Disk:
-    """The records on the disk, and the transactions that are not synced yet."""
+    """The synced records and the unsynced transactions of a host."""
 
     def __init__(self, seed: int = 0, name: str = "") -> None:
-        """Its random numbers are drawn from the seed and the name of its host."""
+        """Create an empty disk whose faults are determined by `seed` and the host's `name`."""
         self.health = Health()
         self._seed = seed
         self._name = name
-        self._asked: Counter[str] = Counter()
+        self._draw_counts: Counter[str] = Counter()
         self._synced: dict[bytes, bytes] = {}
         self._unsynced: deque[tuple[int, Records]] = deque()
         self.identity = object()
-        """Identifies the data directory. Copies of a directory share it."""
+        """Identifies the data directory. Copies of a directory have the same identity."""
         self.is_copy = False
-        """Whether the content is from a snapshot, and no process has started from it yet."""
+        """Whether the disk was restored from a snapshot and no process has started from it yet."""
         self.is_damaged = False
         """Whether the checksum of the records is wrong."""
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the disk saves every transaction in the usual time."""
+        """Whether the disk has the default settings, with no injected faults."""
         return self.health == Health()
 
     def flush(self) -> None:
-        """Sync all transactions, for a process that waits for the disk."""
+        """Sync all transactions, as when a process waits for the disk."""
         while self._unsynced:
             _apply(self._unsynced.popleft()[1], self._synced)
 
     def write(self, records: Records, now: int) -> None:
-        """Write one transaction; `DiskFault` when the disk does not save it."""
+        """Write a transaction. Raise `DiskFault` if the disk is full or the sync fails."""
         self._sync(now)
         health = self.health
         if health.capacity and self._size(records) > health.capacity:
             raise DiskFault("the disk is full")
-        if health.error and self._luck("sync").random() < health.error:
-            # After a failed fsync the kernel holds its dirty pages for clean, and drops them.
+        if health.error and self._next_stream("sync").random() < health.error:
+            # After a failed fsync, the kernel marks the dirty pages as clean and discards them.
             self._unsynced.clear()
             raise DiskFault("the disk does not sync")
         self._unsynced.append((now, records))
 
     def read(self, now: int) -> dict[bytes, bytes]:
-        """A copy of the records that a process finds when it starts now, in order of their keys."""
+        """Return a copy of the records that a process starting now would find, sorted by key."""
         self._sync(now)
         records = dict(self._synced)
         for _, transaction in self._unsynced:
@@ -112,10 +118,10 @@ class Disk:
         return dict(sorted(records.items()))
 
     def lose_power(self, now: int) -> int:
-        """Lose the unsynced transactions from the first torn one on; returns their number."""
+        """Discard the first torn transaction and all later writes. Return the number discarded."""
         self._sync(now)
-        kept, luck = 0, self._luck("tear")
-        while kept < len(self._unsynced) and luck.random() >= self.health.torn:
+        kept, random = 0, self._next_stream("tear")
+        while kept < len(self._unsynced) and random.random() >= self.health.torn:
             kept += 1
         for _, transaction in list(self._unsynced)[:kept]:
             _apply(transaction, self._synced)
@@ -124,35 +130,35 @@ class Disk:
         return lost
 
     def wipe(self) -> None:
-        """Put in an empty disk."""
+        """Replace the disk with an empty disk."""
         self._synced.clear()
         self._unsynced.clear()
         self.identity, self.is_copy, self.is_damaged = object(), False, False
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Put in a disk with the content of a snapshot."""
+        """Replace the contents of the disk with `snapshot`."""
         self.wipe()
         self._synced.update(snapshot.records)
         self.identity, self.is_copy, self.is_damaged = snapshot.identity, True, snapshot.is_damaged
 
     def rot(self, records: int, now: int) -> list[bytes]:
-        """Flip a bit in the values of that many records; returns their keys."""
-        self._sync(now)  # only synced records rot
+        """Flip one bit in each of up to `records` synced values, and return their keys."""
+        self._sync(now)
         keys = sorted(key for key, value in self._synced.items() if value)
-        luck = self._luck("rot")
-        rotten = luck.sample(keys, min(records, len(keys)))
-        for key in rotten:
+        random = self._next_stream("rot")
+        corrupted_keys = random.sample(keys, min(records, len(keys)))
+        for key in corrupted_keys:
             value = bytearray(self._synced[key])
-            bit = luck.randrange(8 * len(value))
+            bit = random.randrange(8 * len(value))
             value[bit // 8] ^= 1 << bit % 8
             self._synced[key] = bytes(value)
             self.is_damaged = True
-        return rotten
+        return corrupted_keys
 
-    def _luck(self, what: str) -> Random:
-        """The random stream of the next draw for `what`; draws for other things do not shift it."""
-        self._asked[what] += 1
-        return stream(self._seed, self._name, "disk", what, self._asked[what])
+    def _next_stream(self, purpose: str) -> Random:
+        """Return a fresh random stream. Draws for different purposes do not affect each other."""
+        self._draw_counts[purpose] += 1
+        return stream(self._seed, self._name, "disk", purpose, self._draw_counts[purpose])
 
     def _sync(self, now: int) -> None:
         """Sync the transactions that are old enough."""
@@ -163,7 +169,10 @@ class Disk:
             _apply(self._unsynced.popleft()[1], self._synced)
 
     def _size(self, records: Records) -> int:
-        """Bytes in use once this transaction is saved. Costs O(n), on a disk with a capacity."""
+        """Return the bytes in use after writing `records`.
+
+        This is O(n), so it is called only for a disk with limited capacity.
+        """
         after = dict(self._synced)
         for _, transaction in self._unsynced:
             _apply(transaction, after)
@@ -171,10 +180,10 @@ class Disk:
         return sum(len(key) + len(value) for key, value in after.items())
 
 
-def count(records: object) -> int:
-    """`records`, if it is a number from 1; `SimError` otherwise."""
+def check_record_count(records: object) -> int:
+    """Return `records` if it is a positive integer. Raise `SimError` otherwise."""
     if type(records) is not int or records < 1:
-        raise SimError(f"records is how many, from 1, not {records!r}")
+        raise SimError(f"records must be a positive integer, got {records!r}")
     return records
 
 

@@ -1,8 +1,8 @@
-"""Virtual time: the event queue, ordered by (time, sequence).
+"""Virtual time, implemented as an event queue ordered by (time, sequence number).
 
-An event gets its sequence number when it is put into the queue. So two events at the same
-nanosecond happen in the order in which they were caused, and events are compared by integers alone.
-Time is an integer number of nanoseconds and moves only here.
+Each event gets a sequence number when it is scheduled. Events in the same nanosecond therefore run
+in the order in which they were scheduled, and the heap only ever compares integers. Time is an
+integer number of nanoseconds, and only this module advances it.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ SECOND = 1_000_000_000
 """One virtual second in nanoseconds."""
 
 Entry = tuple[int, int, Callable[..., object], tuple[object, ...]]
-"""(time, sequence, action, its arguments)."""
+"""A scheduled event: (time, sequence number, action, arguments)."""
 
 
 class EventQueue:
-    """The events that are still to happen, and the virtual time `now`."""
+    """The pending events and the current virtual time, `now`."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -31,12 +31,12 @@ class EventQueue:
         self._sequence = count()
 
     def put(self, at: int, action: Callable[..., object], *arguments: object) -> None:
-        """Call `action(*arguments)` at `at`, which is not in the past. Costs O(log n)."""
+        """Schedule `action(*arguments)` for time `at`, which must not be in the past. O(log n)."""
         assert at >= self.now, f"{at} is before {self.now}"
         heappush(self._entries, (at, next(self._sequence), action, arguments))
 
     def advance(self, until: int) -> None:
-        """Run every event up to and at `until`, in order, and set `now` to `until`."""
+        """Run all events up to and including time `until` in order, then set `now` to `until`."""
         entries = self._entries
         while entries and entries[0][0] <= until:
             self.now, _, action, arguments = heappop(entries)
@@ -44,21 +44,24 @@ class EventQueue:
         self.now = until
 
 
-def nanoseconds(seconds: object, what: str) -> int:
-    """A user's seconds as our integer; `SimError` for anything else."""
-    value = finite(seconds, f"{what} is a number of seconds")
+def nanoseconds(seconds: object, label: str) -> int:
+    """Convert a duration to nanoseconds. Raise `SimError`, naming `label`, if it is invalid."""
+    value = finite(seconds, f"{label} must be a number of seconds")
     if value < 0:
-        raise SimError(f"{what} is a number of seconds from 0, not {seconds!r}")
+        raise SimError(f"{label} must be a non-negative number of seconds, got {seconds!r}")
     return round(value * SECOND)
 
 
-SECONDS_MAX = 1e9
-"""The longest time that means anything here: thirty years."""
+MAX_SECONDS = 1e9
+"""The largest magnitude that `finite` accepts. As a duration, this is about thirty years."""
 
 
-def finite(value: Any, words: str) -> float:
-    """`value`, if it is a number within reason; otherwise a `SimError` that says so in `words`."""
-    number = isinstance(value, int | float) and not isinstance(value, bool)
-    if not number or not isfinite(value) or abs(value) > SECONDS_MAX:
-        raise SimError(f"{words}, not {value!r}")
+def finite(value: Any, requirement: str) -> float:
+    """Return `value` as a float if it is a number no larger in magnitude than `MAX_SECONDS`.
+
+    Otherwise raise a `SimError` whose message starts with `requirement`.
+    """
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    if not is_number or not isfinite(value) or abs(value) > MAX_SECONDS:
+        raise SimError(f"{requirement}, got {value!r}")
     return float(value)

@@ -1,9 +1,9 @@
-"""Every fault of a network: a field of `Faults` each, with all that is known of it.
+"""Declarations of the network faults. Each fault is a field of `Faults`.
 
-The row of a fault (`fault(…)`) holds its unit, its words in the help, and what a sweep counts when
-it happened. The checks, the options of `coterie sim run` and the marks of a sweep are made of these
-rows. What a fault does to a datagram is in `link.py`; random plans draw it through a class in
-`sim/search/fault_classes.py`.
+`fault(…)` attaches a `FaultSpec` to the field, with the unit, the help text and the coverage mark.
+Validation, the options of `coterie sim run` and the coverage marks of a sweep are all generated
+from these specs. `link.py` applies the faults to datagrams, and the fault classes in
+`sim/search/fault_classes.py` add them to random plans.
 """
 
 from __future__ import annotations
@@ -16,150 +16,154 @@ from coterie.sim.environment.event_queue import finite, nanoseconds
 from coterie.sim.errors import SimError
 
 PROBABILITY, SECONDS = "P", "S"
-"""The units with a check of their own; with any other, a fault is a number from 0."""
+"""The units with special validation. A fault in any other unit is a non-negative number."""
 
 
-class Row(NamedTuple):
-    """What is known of a fault beside its name and its default."""
+class FaultSpec(NamedTuple):
+    """The metadata of a network fault."""
 
     words: str
-    """What happens to a datagram ("it"), or what is measured, as the help says it."""
+    """The help text of the command-line option."""
     unit: str
     mark: str
-    """What `Network.befell` counts when it happened, if a sweep has to have met that."""
+    """The key under which `Network.befell` counts the fault. Empty if sweeps need not cover it."""
 
 
-def fault(words: str, *, unit: str = PROBABILITY, default: float = 0.0, mark: str = "") -> float:
-    """A field of `Faults`: its row, as in `Row`."""
-    made: float = field(default=default, metadata={"row": Row(words, unit, mark)})
-    return made
+def fault(
+    description: str, *, unit: str = PROBABILITY, default: float = 0.0, mark: str = ""
+) -> float:
+    """Declare a field of `Faults` with its `FaultSpec`."""
+    declared: float = field(default=default, metadata={"spec": FaultSpec(description, unit, mark)})
+    return declared
 
 
-def rows(faults: type[Any]) -> dict[str, Row]:
-    """The row of each fault, in order; `TypeError` for a field without one."""
-    for each in fields(faults):
-        if "row" not in each.metadata:
+def fault_specs(faults: type[Any]) -> dict[str, FaultSpec]:
+    """Return the spec of each field, in order. Raise `TypeError` if a field has no spec."""
+    for declared in fields(faults):
+        if "spec" not in declared.metadata:
             raise TypeError(
-                f"{faults.__name__}.{each.name} has no row: declare it as "
-                f'`{each.name}: float = fault("what happens to a datagram")`, see {__name__}.Row'
+                f"{faults.__name__}.{declared.name} has no spec: declare it as "
+                f'`{declared.name}: float = fault("help text")`, see {__name__}.FaultSpec'
             )
-    return {each.name: each.metadata["row"] for each in fields(faults)}
+    return {declared.name: declared.metadata["spec"] for declared in fields(faults)}
 
 
-def probability(value: object, what: str) -> float:
-    """`value`, if it is a probability; `SimError` otherwise."""
-    words = f"{what} is a probability in 0..1"
-    number = finite(value, words)
+def check_probability(value: object, label: str) -> float:
+    """Return `value` if it is a probability. Raise `SimError` otherwise."""
+    requirement = f"{label} must be a probability between 0 and 1"
+    number = finite(value, requirement)
     if not 0 <= number <= 1:
-        raise SimError(f"{words}, not {value!r}")
+        raise SimError(f"{requirement}, got {value!r}")
     return number
 
 
-def amount(value: object, what: str) -> float:
-    """`value`, if it is a number from 0; `SimError` otherwise."""
-    words = f"{what} is a number from 0"
-    number = finite(value, words)
+def check_non_negative(value: object, label: str) -> float:
+    """Return `value` if it is a non-negative number. Raise `SimError` otherwise."""
+    requirement = f"{label} must be a non-negative number"
+    number = finite(value, requirement)
     if number < 0:
-        raise SimError(f"{words}, not {value!r}")
+        raise SimError(f"{requirement}, got {value!r}")
     return number
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """How bad the network is, everywhere or in one direction between two hosts.
+    """The faults of the whole network, or of one direction between two hosts.
 
-    A fault without another unit is a probability per datagram, each on its own; 0 is off. A
-    datagram meets its faults in the order of `sim/environment/link.py`.
+    Unless a field has a different unit, it is an independent probability per datagram. Zero
+    disables a fault. `sim/environment/link.py` describes the order in which faults are applied.
 
-    The order of the fields goes into the hash of a run (`Kind.LINK`), so a new one goes to the end.
+    The field order is part of the trace hash (`Kind.LINK`), so new fields must go at the end.
+
+    Raises:
+        SimError: A value is not a number, or is out of range.
     """
 
-    loss: float = fault("it never arrives", mark="lost")
-    duplicate: float = fault("it arrives twice", mark="duplicated")
-    """The second copy comes a little later."""
-    reorder: float = fault("it is held back, so that later ones overtake it", mark="held back")
-    corrupt: float = fault(
-        "it arrives cut short, or with one to eight bits flipped", mark="corrupted"
+    loss: float = fault("drop the datagram", mark="lost")
+    duplicate: float = fault("deliver the datagram twice", mark="duplicated")
+    """The duplicate arrives shortly after the original."""
+    reorder: float = fault(
+        "delay the datagram so that later datagrams overtake it", mark="held back"
     )
-    """`truncate` or `flip`, evenly."""
+    corrupt: float = fault("truncate the datagram, or flip one to eight bits", mark="corrupted")
+    """Applies `truncate` or `flip`, with equal probability."""
     delay: float = fault(
-        "how long every one is on its way (default 0.0005)", unit=SECONDS, default=0.0005
+        "base latency of every datagram (default 0.0005)", unit=SECONDS, default=0.0005
     )
-    """From one host to another, one way."""
+    """The one-way latency between two hosts, in seconds."""
 
-    burst: float = fault("a burst of losses begins with it", mark="burst")
-    """The way into the bad state of the model of Gilbert and Elliott."""
-    burst_length: float = fault(
-        "how many datagrams a burst takes, on average (default 10)", unit="N"
+    burst: float = fault("start a burst of packet loss", mark="burst")
+    """The probability of entering the bad state of the Gilbert-Elliott loss model."""
+    burst_length: float = fault("mean number of datagrams lost in a burst (default 10)", unit="N")
+    flip: float = fault("flip one to eight bits of the datagram")
+    truncate: float = fault("truncate the datagram")
+    crosswire: float = fault(
+        "replace the contents with those of another datagram", mark="crosswired"
     )
-    flip: float = fault("it arrives with one to eight bits flipped")
-    truncate: float = fault("it arrives cut short")
-    crosswire: float = fault("it arrives with the bytes of another", mark="crosswired")
-    """Of any datagram that was sent lately in this network."""
-    jitter: float = fault("what it takes longer at most, evenly spread", unit=SECONDS)
-    tail: float = fault("what it takes longer on average, spread exponentially", unit=SECONDS)
-    """Some datagrams take much longer."""
-    slow: float = fault("it goes the slow way", mark="slow")
-    """The second mode of a distribution of delays that has two."""
-    slow_delay: float = fault("what the slow way takes longer (default 1)", unit=SECONDS)
+    """The contents come from a datagram recently sent on another link."""
+    jitter: float = fault("maximum extra latency, uniformly distributed", unit=SECONDS)
+    tail: float = fault("mean extra latency, exponentially distributed", unit=SECONDS)
+    """Models tail latency: a few datagrams take much longer than the rest."""
+    slow: float = fault("send the datagram over a slow path", mark="slow")
+    """Together with `slow_delay`, gives the latency a bimodal distribution."""
+    slow_delay: float = fault("extra latency of the slow path (default 1)", unit=SECONDS)
     mtu: float = fault(
-        "what is larger is dropped (default: nothing is)", unit="BYTES", mark="too large"
+        "drop datagrams larger than this (default: no limit)", unit="BYTES", mark="too large"
     )
     bandwidth: float = fault(
-        "what gets through from one to another (default: everything)",
+        "throughput of each link (default: no limit)",
         unit="BYTES/S",
         mark="queue full",
     )
     queue: float = fault(
-        "what waits for its turn at most, with --bandwidth (default 65536)", unit="BYTES"
+        "queue capacity of each link, with --bandwidth (default 65536)", unit="BYTES"
     )
-    """A datagram that finds no room is dropped."""
-    send_error: float = fault("it cannot be sent", mark="unsent")
-    """`sendto` fails: to the sender, a lost datagram like any other."""
+    """A datagram that does not fit in the queue is dropped."""
+    send_error: float = fault("make the send call fail", mark="unsent")
+    """`sendto` fails. The sender treats the failure like any lost datagram."""
     rebind: float = fault(
-        "a NAT gives its sender another address, from this one on", mark="rebound"
+        "give the sender a new NAT address, starting with this datagram", mark="rebound"
     )
-    """Answers to the old address are lost."""
-    silent: float = fault(
-        "a refusal of it, because no process is there, is held back by a firewall"
-    )
-    """A refusal that would go this way never comes: the firewall stands before the host. Datagrams
-    do not meet this fault."""
-    replay: float = fault(
-        "somebody records it, and repeats it later to any member", mark="replayed"
-    )
-    """After milliseconds or minutes, to its receiver or another one, also if it was lost."""
+    """Replies to the previous address are lost."""
+    silent: float = fault("drop an ICMP port unreachable error at a firewall")
+    """Applies only to ICMP errors that travel in this direction, never to datagrams."""
+    replay: float = fault("record the datagram and replay it later to any member", mark="replayed")
+    """The replay comes milliseconds to minutes later, even if the original was lost. It may go to
+    the original recipient or to a different member.
+    """
 
     def __post_init__(self) -> None:
-        for name, row in ROWS.items():
+        for name, spec in ROWS.items():
             value = getattr(self, name)
-            if row.unit == SECONDS:
+            if spec.unit == SECONDS:
                 nanoseconds(value, name)
-            elif row.unit == PROBABILITY:
-                probability(value, name)
+            elif spec.unit == PROBABILITY:
+                check_probability(value, name)
             else:
-                amount(value, name)
+                check_non_negative(value, name)
 
     @property
     def chancy(self) -> bool:
-        """Whether a datagram can meet anything but the delay."""
+        """Whether any fault apart from the base `delay` can affect a datagram."""
         harmless = {"delay", "silent"}
         return any(getattr(self, each.name) for each in fields(self) if each.name not in harmless)
 
     @property
     def bending(self) -> bool:
-        """Whether a datagram can arrive with other bytes."""
+        """Whether a datagram can arrive with altered contents."""
         return bool(self.corrupt or self.flip or self.truncate or self.crosswire)
 
     def changed(self, given: Mapping[str, float | None]) -> Faults:
-        """These faults with others for one link; None leaves one as it is. `SimError` for a fault
-        that does not exist.
+        """Return a copy with the fields in `given` replaced. Values of None are ignored.
+
+        Raises:
+            SimError: `given` has an unknown fault name or an invalid value.
         """
         for name in given:
             if name not in ROWS:
-                raise SimError(f"a link has no {name!r}; it has {', '.join(ROWS)}")
+                raise SimError(f"unknown link fault {name!r}; expected one of {', '.join(ROWS)}")
         return replace(self, **{name: value for name, value in given.items() if value is not None})
 
 
-ROWS = rows(Faults)
-"""Every fault by its name, in the order of the fields."""
+ROWS = fault_specs(Faults)
+"""The spec of each fault, by name, in field order."""

@@ -1,7 +1,7 @@
-"""A simulated machine: its process, which is a `gossip.Peer`, its clocks and its disk.
+"""A simulated host: a process (a `gossip.Peer`), two clocks and a disk.
 
-A host outlives its processes. Its disk and its clocks stay when a process ends; the rest of the
-state is lost, and the next process starts from the records on the disk.
+A host outlives its processes. The disk and the clocks survive when a process exits. All remaining
+state is lost, and the next process recovers from the records on the disk.
 """
 
 from __future__ import annotations
@@ -24,50 +24,56 @@ from coterie.sim.errors import SimError
 T = TypeVar("T")
 
 PORT = 7847
-"""Every process is bound to the default port of its own host."""
+"""Every process binds to the default gossip port on its host."""
 
 INBOX_MAX = 256
-"""Datagrams that a socket holds while its process is busy or paused: about as many small ones as a
-receive buffer of default size holds on Linux."""
+"""The number of datagrams that a socket buffers while its process is busy or paused.
 
-NEIGHBOURS = 4
-"""How many members, besides n0, a restarted process calls. They are fixed, like those in the
-configuration file of a real node, and called whether they run or not."""
+A default Linux receive buffer holds about this many small datagrams.
+"""
 
-HOSTS_MAX = MAX_MEMBERS
-"""Hosts in a simulation: a member remembers no more members."""
+JOIN_NEIGHBORS = 4
+"""The number of hosts, in addition to n0, through which a restarted process joins.
+
+Like the join addresses in a real configuration file, these hosts are fixed, and are contacted even
+if they are down.
+"""
+
+MAX_HOSTS = MAX_MEMBERS
+"""The maximum size of a simulation, which is the capacity of a member table."""
 
 
 def how_many(nodes: object) -> int:
-    """`nodes`, if a cluster can have that many; `SimError` otherwise."""
-    if type(nodes) is not int or nodes < 1:  # True is an int to isinstance
-        raise SimError(f"nodes is how many there are, from 1, not {nodes!r}")
-    if nodes > HOSTS_MAX:
-        raise SimError(f"nodes is at most {HOSTS_MAX}, not {nodes}: members remember no more")
+    """Return `nodes` if it is a valid cluster size. Raise `SimError` otherwise."""
+    # `isinstance` would also accept a bool.
+    if type(nodes) is not int or nodes < 1:
+        raise SimError(f"nodes must be a positive integer, got {nodes!r}")
+    if nodes > MAX_HOSTS:
+        raise SimError(f"nodes must be at most {MAX_HOSTS} (the member table limit), got {nodes}")
     return nodes
 
 
 def address_of(index: int) -> Address:
-    """The address of a host: synthetic and routed nowhere, for it never reaches a socket."""
-    low = index + 1
-    return Address(f"10.{low >> 16}.{low >> 8 & 255}.{low & 255}", PORT)
+    """Return the synthetic address of host `index`. No real socket ever uses this address."""
+    number = index + 1
+    return Address(f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}", PORT)
 
 
 def known_by_heart(index: int, hosts: int) -> list[int]:
-    """The hosts that a restarted process calls: n0 and its own next neighbours."""
-    ring = ((index + step) % hosts for step in range(1, NEIGHBOURS + 1))
+    """Return the hosts through which host `index` rejoins: n0 and the next hosts in a ring."""
+    ring = ((index + step) % hosts for step in range(1, JOIN_NEIGHBORS + 1))
     return [other for other in dict.fromkeys((0, *ring)) if other != index]
 
 
 def named(name: object, hosts: Mapping[str, T]) -> T:
-    """What is there for the node of this name; `SimError` when there is no such node."""
+    """Return `hosts[name]`. Raise `SimError` if there is no such node."""
     if not isinstance(name, str) or name not in hosts:
-        raise SimError(f"there is no node {name!r}: they are n0 to n{len(hosts) - 1}")
+        raise SimError(f"there is no node {name!r}: the nodes are n0 to n{len(hosts) - 1}")
     return hosts[name]
 
 
 class Host:
-    """The state of a simulated machine. `Driver` and `Handle` change it."""
+    """The state of a simulated host, which `Driver` and `Handle` modify."""
 
     def __init__(
         self, index: int, seed: int, queue: EventQueue, timing: Timing | None = None
@@ -75,14 +81,16 @@ class Host:
         self.index = index
         self.name = f"n{index}"
         self.member = self.name
-        """The name of its latest process as a member. It differs after a rename."""
+        """The member name of the latest process. Differs from `name` after a rename."""
         self.hostname = ""
-        """If set, the member is given no name, and derives one from this."""
+        """If set, the member has no configured name and derives its name from this hostname."""
         self.diskless = False
         self.starts_late = False
         self.memory_limit = 0
         self.expected: list[str] | None = None
         self.address = address_of(index)
+        self.guessed_address = self.address._replace(host=f"172.17.0.{index % 250 + 2}")
+        """The unroutable address that the member first announces with `AddressFrom.GUESS`."""
         self.address_from = AddressFrom.SOCKET
         self.second_address: Address | None = None
         uptime = int.from_bytes(derived(seed, self.name, "uptime", size=8)) % (1000 * SECOND)
@@ -91,49 +99,62 @@ class Host:
         self.timing = timing or Timing.lan()
         self.boots = 0
         self.powered = True
-        self.seen_as = self.address  # the source of its datagrams; behind a NAT, another address
-        self.service = 0  # nanoseconds that the process needs for an event
-        self.inbox_max = INBOX_MAX
-        self.trouble = ""  # why its process ended by itself, other than by leaving
-        self.forget()
+        self.seen_as = self.address
+        """The source address of outgoing datagrams. Differs from `address` behind a NAT."""
+        self.service = 0
+        """The time that the process takes to handle an event, in nanoseconds."""
+        self.inbox_capacity = INBOX_MAX
+        self.trouble = ""
+        """The error that stopped the last process, or an empty string."""
+        self.reset_process_state()
 
     @property
     def process(self) -> Peer:
-        """The process that runs here. To be asked only while there is one."""
+        """The current process. Must not be read while the host has no process."""
         assert self.peer is not None
         return self.peer
 
     @property
-    def waits(self) -> bool:
-        """Whether a datagram that arrives now waits in the inbox."""
+    def is_busy(self) -> bool:
+        """Whether a datagram that arrives now must wait in the inbox."""
         return self.paused or self.service > 0 or self.busy_until is not None
 
     @property
     def is_full(self) -> bool:
-        """Whether a datagram that has to wait finds no room."""
-        return len(self.inbox) >= self.inbox_max and self.waits
+        """Whether a datagram that arrives now is dropped because the inbox is full."""
+        return len(self.inbox) >= self.inbox_capacity and self.is_busy
 
-    def forget(self) -> None:
-        """Reset the state that ends with a process."""
+    def reset_process_state(self) -> None:
+        """Reset the state that does not survive a process exit."""
         self.peer: Peer | None = None
-        self.running = False  # for users: false from `leave` on, while the last datagrams go out
-        self.departed = False  # whether its last process left, and did not crash
+        # Becomes false when `leave` is called, while the process still sends its last datagrams.
+        self.running = False
+        # Whether the last process left gracefully rather than crashing.
+        self.departed = False
         self.paused = False
-        self.in_step = False  # whether the process handles a datagram or a timer right now
-        # Datagrams with their sources, refused ones with None; and their places in the log.
+        # Whether the process is currently handling a datagram or a timer.
+        self.in_step = False
+        # Entries are (datagram, source, trace index). The source is None for an ICMP error.
         self.inbox: deque[tuple[bytes, Address | None, int]] = deque()
-        self.busy_until: int | None = None  # when a slow process is done with its current event
-        self.at_timer = False  # whether that event is its timer
-        self.due: int | None = None  # the time of its one timer in the event queue
-        self.received: list[UserEffect] = []  # the events that it told its user
-        self.watch_position: tuple[bytes, CausalContext] | None = None  # of its latest `inspect`
-        self.wakes = (0, 0)  # (time, count) of its latest timers
-        self.recent_wakes = (0, 0)  # the same, by millisecond
+        # The time at which a slow process finishes its current event.
+        self.busy_until: int | None = None
+        self.last_event_was_timer = False
+        # The time of the process's only timer in the event queue.
+        self.timer_due: int | None = None
+        # The events delivered to the application.
+        self.received: list[UserEffect] = []
+        # The position in the change feed at the latest `inspect` step.
+        self.watch_position: tuple[bytes, CausalContext] | None = None
+        # (time, count) of the wake-ups in the latest nanosecond and in the latest millisecond. The
+        # driver uses these to detect a timer that fires in a loop.
+        self.wakes = (0, 0)
+        self.recent_wakes = (0, 0)
 
     def boot(self, seed: int, secret: bytes, now: int) -> Peer:
-        """A new process, not started yet, from the records on the disk.
+        """Create a process from the records on the disk, without starting it.
 
-        `CrdtError` when these are damaged.
+        Raises:
+            CrdtError: The records are corrupt.
         """
         self.boots += 1
         self.powered = True
@@ -143,7 +164,7 @@ class Host:
         self.peer = peer = Peer(
             name=self.hostname or self.name,
             spare_names=bool(self.hostname),
-            address=self.address._replace(host=f"172.17.0.{self.index % 250 + 2}")
+            address=self.guessed_address
             if self.address_from is AddressFrom.GUESS
             else self.address,
             address_from=self.address_from,

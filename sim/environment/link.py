@@ -1,15 +1,13 @@
-"""One direction between two hosts, and what becomes of each datagram on it.
+"""A one-way link between two hosts, which decides the outcome of each datagram.
 
-A link asks the same questions of every datagram, in this order: does the NAT forget its sender, can
-it be sent, is it too large, does the queue have room for it, is it lost, are its bytes changed, how
-long does it take, is it held back, does it come twice? The fate of the k-th datagram of a link is a
-function of (seed, link, k) and nothing else, but for the faults that have a memory: bursts, the
-queue, and the datagrams whose bytes it may get. Each question has bytes of its own in that draw, so
-a fault that is switched off leaves the others as they were.
+Faults are applied in this order: NAT rebinding, send error, MTU, queue overflow, loss, corruption,
+latency, reordering and duplication. The outcome of the k-th datagram on a link depends only on
+(seed, link, k), except for the stateful faults: bursts, the queue and crosswiring. Each fault reads
+separate bytes of the random draw, so disabling a fault does not change the remaining faults.
 
-To add a fault, do not add a field to `Luck`, `MoreLuck` or `WayBack`: the hash that they are drawn
-from gives other bytes for another length, so every saved run with chance in it would be another
-run. A new fault has a draw of its own, as `Link.forgotten` does.
+Do not add fields to `FaultDraw`, `ExtraFaultDraw` or `IcmpDraw`. BLAKE2b produces different bytes
+for a different digest size, so every saved run with random faults would change. Give a new fault a
+separate draw, as `Link.draw_rebind` does.
 """
 
 from __future__ import annotations
@@ -26,43 +24,47 @@ from coterie.sim.environment.event_queue import SECOND, nanoseconds
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.random_streams import derived
 
-HOLD_MIN = SECOND // 10
-"""The longest time that a reordered datagram is held back, or ten times the delay if that is more:
-long enough for several round trips to overtake it."""
+REORDER_WINDOW_NS = SECOND // 10
+"""The maximum extra delay of a reordered datagram, unless ten times the base delay is longer.
 
-BURST_LENGTH = 10
-"""Datagrams in a burst, on average, unless `Faults.burst_length` is set."""
+This is long enough for several round trips to overtake the datagram.
+"""
 
-SLOW_DELAY = SECOND
-"""Delay of the slow way, unless `Faults.slow_delay` is set: longer than probes wait."""
+DEFAULT_BURST_LENGTH = 10
+"""The mean number of datagrams in a burst, unless `Faults.burst_length` is set."""
 
-QUEUE = 64 << 10
-"""Bytes in the queue of a link with a bandwidth, unless `Faults.queue` is set."""
+DEFAULT_SLOW_DELAY_NS = SECOND
+"""The delay of the slow path, unless `Faults.slow_delay` is set. Exceeds the probe timeout."""
+
+DEFAULT_QUEUE_BYTES = 64 << 10
+"""The queue capacity of a link with limited bandwidth, unless `Faults.queue` is set."""
 
 MICROSECOND = 1000
 
-REPLAY_MIN_MS, REPLAY_MAX_MS = 10, 120_000
-"""After how many milliseconds a recorded datagram is repeated."""
+MIN_REPLAY_DELAY_MS, MAX_REPLAY_DELAY_MS = 10, 120_000
 
-ELSEWHERE = 0.4
-"""How much of what is repeated goes to any host, and not to its receiver."""
+REPLAY_REDIRECT_PROBABILITY = 0.4
+"""The fraction of replays sent to a random host instead of the original recipient."""
 
 Way = tuple[int, int]
-"""Source and destination, as the indices of hosts."""
+"""The indices of the source host and the destination host."""
 
 
 class Copy(NamedTuple):
-    """One arrival of a datagram: how many nanoseconds after it was sent, and with which bytes."""
+    """An arrival of a datagram: the delay in nanoseconds, and the bytes that arrive."""
 
     delay: int
     datagram: bytes
-    bent: bool = False
-    """Whether no member sent these bytes. False when they are those of another datagram."""
+    is_altered: bool = False
+    """Whether no member sent these bytes. False for a crosswired datagram that is otherwise
+    intact.
+    """
 
 
-class Luck(NamedTuple):
-    """The draw of one datagram for loss, corruption, reordering and duplication: numbers below
-    2**64. Its fields are a format: see the top of this file.
+class FaultDraw(NamedTuple):
+    """The 64-bit random numbers that decide loss, corruption, reordering and duplication.
+
+    The fields must not change. See the module docstring.
     """
 
     lost: int
@@ -74,10 +76,8 @@ class Luck(NamedTuple):
     again: int
 
 
-class MoreLuck(NamedTuple):
-    """The draw of one datagram for the other faults: numbers below 2**32. Its fields are a format,
-    as those of `Luck`.
-    """
+class ExtraFaultDraw(NamedTuple):
+    """The 32-bit random numbers for the remaining datagram faults. The fields must not change."""
 
     unsent: int
     burst: int
@@ -90,8 +90,8 @@ class MoreLuck(NamedTuple):
     slow: int
 
 
-class WayBack(NamedTuple):
-    """The draw of one refusal: numbers below 2**32. Its fields are a format, as those of `Luck`."""
+class IcmpDraw(NamedTuple):
+    """The 32-bit random numbers for an ICMP error. The fields must not change."""
 
     silent: int
     lost: int
@@ -100,211 +100,231 @@ class WayBack(NamedTuple):
     slow: int
 
 
-# The constructors of these tuples without a call in Python around them: every datagram needs one of
-# each.
-copy_of: Callable[[tuple[int, bytes, bool]], Copy] = partial(tuple.__new__, Copy)
-_luck: Callable[[tuple[int, ...]], Luck] = partial(tuple.__new__, Luck)
-_more_luck: Callable[[tuple[int, ...]], MoreLuck] = partial(tuple.__new__, MoreLuck)
+# Every datagram needs these tuples, so bypass the constructor that NamedTuple defines in Python.
+make_arrival: Callable[[tuple[int, bytes, bool]], Copy] = partial(tuple.__new__, Copy)
+_make_draw: Callable[[tuple[int, ...]], FaultDraw] = partial(tuple.__new__, FaultDraw)
+_make_extra_draw: Callable[[tuple[int, ...]], ExtraFaultDraw] = partial(
+    tuple.__new__, ExtraFaultDraw
+)
 
-_LUCK, _MORE, _WAY_BACK = Struct("<7Q"), Struct("<9I"), Struct("<5I")
-_REPLAY = Struct("<4I")
-_CERTAIN, _CERTAIN_TOO = float(1 << 64), float(1 << 32)
-_NO_LUCK_NEEDED, _NO_MORE_NEEDED = Luck(*[0] * 7), MoreLuck(*[0] * 9)
+_DRAW_FORMAT, _EXTRA_FORMAT, _ICMP_FORMAT = Struct("<7Q"), Struct("<9I"), Struct("<5I")
+_REPLAY_FORMAT = Struct("<4I")
+_RANGE_64, _RANGE_32 = float(1 << 64), float(1 << 32)
+_ZERO_DRAW, _ZERO_EXTRA_DRAW = FaultDraw(*[0] * 7), ExtraFaultDraw(*[0] * 9)
 
 
 class Link:
-    """One direction, with its memory: how many datagrams it carried, its burst, and its queue."""
+    """A one-way link, with its datagram count, burst state and queue."""
 
-    def __init__(self, seed: int, way: Way, faults: Faults) -> None:
+    def __init__(self, seed: int, direction: Way, faults: Faults) -> None:
         self._seed = seed
-        self._way = way
-        self._carried = 0
-        self._refusals = 0
-        self._bad = False
+        self._direction = direction
+        self._datagram_count = 0
+        self._icmp_count = 0
+        self._in_burst = False
         self._busy_until = 0
         self.set(faults)
 
     def set(self, faults: Faults) -> None:
-        """Set the faults from now on."""
+        """Apply `faults` to all future datagrams."""
         self.faults = faults
         self.delay = nanoseconds(faults.delay, "delay")
-        self.chancy = faults.chancy
-        self._bad = self._bad and faults.burst > 0
-        self._ask = any((faults.loss, faults.corrupt, faults.reorder, faults.duplicate))
-        bent = (faults.flip, faults.truncate, faults.crosswire)
-        late = (faults.jitter, faults.tail, faults.slow)
-        self._ask_more = any((faults.send_error, faults.burst, *bent, *late))
-        self._bends = faults.bending
+        self.has_faults = faults.chancy
+        self._in_burst = self._in_burst and faults.burst > 0
+        self._needs_draw = any((faults.loss, faults.corrupt, faults.reorder, faults.duplicate))
+        corruption = (faults.flip, faults.truncate, faults.crosswire)
+        extra_delay = (faults.jitter, faults.tail, faults.slow)
+        self._needs_extra_draw = any((faults.send_error, faults.burst, *corruption, *extra_delay))
+        self._can_alter = faults.bending
 
     def skip(self) -> None:
-        """Count a datagram whose fate was decided elsewhere, by a cut or a `fate` step."""
+        """Count a datagram whose outcome was decided elsewhere, by a cut or a `fate` step."""
         if self.faults.burst:
-            self._go_on(self._draw()[1])
+            self._update_burst(self._draw()[1])
         else:
-            self._carried += 1
+            self._datagram_count += 1
 
-    def forgotten(self) -> bool:
-        """Whether the NAT before the sender forgets it just before the next datagram."""
-        drawn = derived(self._seed, "nat", *self._way, self._carried, size=8)
-        return int.from_bytes(drawn, "little") < self.faults.rebind * _CERTAIN
+    def draw_rebind(self) -> bool:
+        """Return whether the sender's NAT mapping changes just before the next datagram."""
+        drawn = derived(self._seed, "nat", *self._direction, self._datagram_count, size=8)
+        return int.from_bytes(drawn, "little") < self.faults.rebind * _RANGE_64
 
-    def repeated(self, hosts: int) -> tuple[int, int] | None:
-        """Whether somebody repeats the latest datagram: after how many nanoseconds, and to which of
-        the hosts.
-        """
-        drawn = derived(self._seed, "replay", *self._way, self._carried, size=_REPLAY.size)
-        chosen, late, elsewhere, host = _REPLAY.unpack(drawn)
-        if chosen >= self.faults.replay * _CERTAIN_TOO:
+    def draw_replay(self, hosts: int) -> tuple[int, int] | None:
+        """Return (delay in nanoseconds, host index) if the last datagram is replayed, or None."""
+        drawn = derived(
+            self._seed, "replay", *self._direction, self._datagram_count, size=_REPLAY_FORMAT.size
+        )
+        chosen, delay_draw, elsewhere, host = _REPLAY_FORMAT.unpack(drawn)
+        if chosen >= self.faults.replay * _RANGE_32:
             return None
-        # Each length is as likely as one ten times as long, in whole milliseconds.
-        delay = round(REPLAY_MIN_MS * (REPLAY_MAX_MS / REPLAY_MIN_MS) ** (late / _CERTAIN_TOO))
-        to_any = elsewhere < ELSEWHERE * _CERTAIN_TOO
-        return delay * 1000 * MICROSECOND, host % hosts if to_any else self._way[1]
+        # The delay is log-uniform, rounded to whole milliseconds.
+        delay = round(
+            MIN_REPLAY_DELAY_MS
+            * (MAX_REPLAY_DELAY_MS / MIN_REPLAY_DELAY_MS) ** (delay_draw / _RANGE_32)
+        )
+        is_redirected = elsewhere < REPLAY_REDIRECT_PROBABILITY * _RANGE_32
+        return delay * 1000 * MICROSECOND, host % hosts if is_redirected else self._direction[1]
 
     def carry(
-        self, datagram: bytes, now: int, recent: deque[tuple[Way, bytes]], befell: Counter[str]
-    ) -> tuple[Copy, ...]:
-        """What arrives of the next datagram. The faults that it met are counted in `befell`."""
-        luck, more = self._draw()
-        if self.faults.burst:
-            self._go_on(more)
-        faults = self.faults
-        if more.unsent < faults.send_error * _CERTAIN_TOO:
-            befell["unsent"] += 1
-            return ()
-        if 0 < faults.mtu < len(datagram):
-            befell["too large"] += 1
-            return ()
-        waits = self._queued(len(datagram), now) if faults.bandwidth else 0
-        if waits is None:
-            befell["queue full"] += 1
-            return ()
-        if self._bad or luck.lost < faults.loss * _CERTAIN:
-            befell["burst" if self._bad else "lost"] += 1
-            return ()
-        bent = False
-        if self._bends:
-            datagram, bent = self._bent(datagram, luck, more, recent, befell)
-        takes = self.delay + waits + (self._late(more, befell) if self._ask_more else 0)
-        return self._arrivals(copy_of((takes, datagram, bent)), luck, befell)
-
-    def refuse(self, befell: Counter[str]) -> int | None:
-        """How many nanoseconds the next refusal is on this way; None when it never arrives.
-
-        Refusals draw from a random sequence of their own, so a crash does not change the fate of
-        datagrams.
-        """
-        count, (source, destination) = self._refusals, self._way
-        self._refusals = count + 1
-        drawn = derived(self._seed, "refusal", source, destination, count, size=_WAY_BACK.size)
-        luck = WayBack._make(_WAY_BACK.unpack(drawn))
-        if luck.silent < self.faults.silent * _CERTAIN_TOO:
-            befell["silent"] += 1
-            return None
-        if self._bad or luck.lost < self.faults.loss * _CERTAIN_TOO:
-            befell["refusal lost"] += 1
-            return None
-        return self.delay + self._late(luck, befell)
-
-    def _draw(self) -> tuple[Luck, MoreLuck]:
-        """The draw of the next datagram; numbers that no fault asks for are not drawn."""
-        count, (source, destination) = self._carried, self._way
-        self._carried = count + 1
-        luck, more = _NO_LUCK_NEEDED, _NO_MORE_NEEDED
-        if self._ask:
-            drawn = derived(self._seed, "link", source, destination, count, size=_LUCK.size)
-            luck = _luck(_LUCK.unpack(drawn))
-        if self._ask_more:
-            drawn = derived(self._seed, "link too", source, destination, count, size=_MORE.size)
-            more = _more_luck(_MORE.unpack(drawn))
-        return luck, more
-
-    def _queued(self, size: int, now: int) -> int | None:
-        """Nanoseconds until the last byte is through; None when the queue has no room."""
-        bandwidth = self.faults.bandwidth
-        waits = max(0, self._busy_until - now)
-        if waits * bandwidth / SECOND + size > (self.faults.queue or QUEUE):
-            return None
-        waits += round(size * SECOND / bandwidth)
-        self._busy_until = now + waits
-        return waits
-
-    def _go_on(self, more: MoreLuck) -> None:
-        """Begin or end a burst with the next datagram, whatever else happens to that one."""
-        faults = self.faults
-        if self._bad:
-            self._bad = more.burst * (faults.burst_length or BURST_LENGTH) >= _CERTAIN_TOO
-        else:
-            self._bad = more.burst < faults.burst * _CERTAIN_TOO
-
-    def _bent(
         self,
         datagram: bytes,
-        luck: Luck,
-        more: MoreLuck,
+        now: int,
         recent: deque[tuple[Way, bytes]],
-        befell: Counter[str],
+        fault_counts: Counter[str],
+    ) -> tuple[Copy, ...]:
+        """Return the arrivals of the next datagram, and count its faults in `fault_counts`."""
+        draw, extra = self._draw()
+        if self.faults.burst:
+            self._update_burst(extra)
+        faults = self.faults
+        if extra.unsent < faults.send_error * _RANGE_32:
+            fault_counts["unsent"] += 1
+            return ()
+        if 0 < faults.mtu < len(datagram):
+            fault_counts["too large"] += 1
+            return ()
+        queue_delay = self._enqueue(len(datagram), now) if faults.bandwidth else 0
+        if queue_delay is None:
+            fault_counts["queue full"] += 1
+            return ()
+        if self._in_burst or draw.lost < faults.loss * _RANGE_64:
+            fault_counts["burst" if self._in_burst else "lost"] += 1
+            return ()
+        is_altered = False
+        if self._can_alter:
+            datagram, is_altered = self._alter(datagram, draw, extra, recent, fault_counts)
+        latency = (
+            self.delay
+            + queue_delay
+            + (self._extra_delay(extra, fault_counts) if self._needs_extra_draw else 0)
+        )
+        return self._arrivals(make_arrival((latency, datagram, is_altered)), draw, fault_counts)
+
+    def draw_icmp_delay(self, fault_counts: Counter[str]) -> int | None:
+        """Return the latency of the next ICMP error in nanoseconds, or None if the error is lost.
+
+        ICMP errors use a separate random sequence, so a crash does not change the outcomes of
+        datagrams.
+        """
+        count, (source, destination) = self._icmp_count, self._direction
+        self._icmp_count = count + 1
+        drawn = derived(self._seed, "refusal", source, destination, count, size=_ICMP_FORMAT.size)
+        draw = IcmpDraw._make(_ICMP_FORMAT.unpack(drawn))
+        if draw.silent < self.faults.silent * _RANGE_32:
+            fault_counts["silent"] += 1
+            return None
+        if self._in_burst or draw.lost < self.faults.loss * _RANGE_32:
+            fault_counts["refusal lost"] += 1
+            return None
+        return self.delay + self._extra_delay(draw, fault_counts)
+
+    def _draw(self) -> tuple[FaultDraw, ExtraFaultDraw]:
+        """Return the random numbers for the next datagram, skipping draws that no fault needs."""
+        count, (source, destination) = self._datagram_count, self._direction
+        self._datagram_count = count + 1
+        draw, extra = _ZERO_DRAW, _ZERO_EXTRA_DRAW
+        if self._needs_draw:
+            drawn = derived(self._seed, "link", source, destination, count, size=_DRAW_FORMAT.size)
+            draw = _make_draw(_DRAW_FORMAT.unpack(drawn))
+        if self._needs_extra_draw:
+            drawn = derived(
+                self._seed, "link too", source, destination, count, size=_EXTRA_FORMAT.size
+            )
+            extra = _make_extra_draw(_EXTRA_FORMAT.unpack(drawn))
+        return draw, extra
+
+    def _enqueue(self, size: int, now: int) -> int | None:
+        """Return the nanoseconds until the last byte is sent, or None if the queue is full."""
+        bandwidth = self.faults.bandwidth
+        queue_delay = max(0, self._busy_until - now)
+        if queue_delay * bandwidth / SECOND + size > (self.faults.queue or DEFAULT_QUEUE_BYTES):
+            return None
+        queue_delay += round(size * SECOND / bandwidth)
+        self._busy_until = now + queue_delay
+        return queue_delay
+
+    def _update_burst(self, extra: ExtraFaultDraw) -> None:
+        """Start or end a burst. Called for every datagram, regardless of its outcome."""
+        faults = self.faults
+        if self._in_burst:
+            self._in_burst = (
+                extra.burst * (faults.burst_length or DEFAULT_BURST_LENGTH) >= _RANGE_32
+            )
+        else:
+            self._in_burst = extra.burst < faults.burst * _RANGE_32
+
+    def _alter(
+        self,
+        datagram: bytes,
+        draw: FaultDraw,
+        extra: ExtraFaultDraw,
+        recent: deque[tuple[Way, bytes]],
+        fault_counts: Counter[str],
     ) -> tuple[bytes, bool]:
-        """The bytes that arrive, and whether no member sent them."""
+        """Apply corruption faults. Return the bytes that arrive and their `Copy.is_altered`
+        flag.
+        """
         faults = self.faults
-        bent = False
-        if luck.bent < faults.corrupt * _CERTAIN:
-            befell["corrupted"] += 1
-            datagram, bent = corrupted(datagram, Random(luck.bend)), True
-        if more.crossed < faults.crosswire * _CERTAIN_TOO:
-            others = [other for way, other in recent if way != self._way]
+        is_altered = False
+        if draw.bent < faults.corrupt * _RANGE_64:
+            fault_counts["corrupted"] += 1
+            datagram, is_altered = corrupted(datagram, Random(draw.bend)), True
+        if extra.crossed < faults.crosswire * _RANGE_32:
+            others = [other for direction, other in recent if direction != self._direction]
             if others:
-                befell["crosswired"] += 1
-                datagram, bent = others[more.bend % len(others)], False
-        if more.truncated < faults.truncate * _CERTAIN_TOO and datagram:
-            befell["truncated"] += 1
-            datagram, bent = truncated(datagram, Random(more.bend)), True
-        if more.flipped < faults.flip * _CERTAIN_TOO and datagram:
-            befell["flipped"] += 1
-            datagram, bent = flipped(datagram, Random(more.bend)), True
-        return datagram, bent
+                fault_counts["crosswired"] += 1
+                datagram, is_altered = others[extra.bend % len(others)], False
+        if extra.truncated < faults.truncate * _RANGE_32 and datagram:
+            fault_counts["truncated"] += 1
+            datagram, is_altered = truncated(datagram, Random(extra.bend)), True
+        if extra.flipped < faults.flip * _RANGE_32 and datagram:
+            fault_counts["flipped"] += 1
+            datagram, is_altered = flipped(datagram, Random(extra.bend)), True
+        return datagram, is_altered
 
-    def _late(self, more: MoreLuck | WayBack, befell: Counter[str]) -> int:
-        """Nanoseconds that this one takes longer than the delay of the link."""
+    def _extra_delay(self, extra: ExtraFaultDraw | IcmpDraw, fault_counts: Counter[str]) -> int:
+        """Return the latency in addition to the base delay, in nanoseconds."""
         faults = self.faults
-        late = more.jitter * round(faults.jitter * SECOND) >> 32
+        delay = extra.jitter * round(faults.jitter * SECOND) >> 32
         if faults.tail:
-            # Whole microseconds: the last digit of a logarithm differs from machine to machine.
-            exponential = -log((more.tail + 1) / _CERTAIN_TOO)
-            late += int(exponential * faults.tail * (SECOND // MICROSECOND)) * MICROSECOND
-        if more.slow < faults.slow * _CERTAIN_TOO:
-            befell["slow"] += 1
-            late += round(faults.slow_delay * SECOND) or SLOW_DELAY
-        return late
+            # Truncate to microseconds, because the last digit of a logarithm varies by platform.
+            exponential = -log((extra.tail + 1) / _RANGE_32)
+            delay += int(exponential * faults.tail * (SECOND // MICROSECOND)) * MICROSECOND
+        if extra.slow < faults.slow * _RANGE_32:
+            fault_counts["slow"] += 1
+            delay += round(faults.slow_delay * SECOND) or DEFAULT_SLOW_DELAY_NS
+        return delay
 
-    def _arrivals(self, first: Copy, luck: Luck, befell: Counter[str]) -> tuple[Copy, ...]:
-        longest = max(HOLD_MIN, 10 * self.delay)
-        if luck.held < self.faults.reorder * _CERTAIN:
-            befell["held back"] += 1
-            first = first._replace(delay=first.delay + (luck.hold * longest >> 64))
-        if luck.twice < self.faults.duplicate * _CERTAIN:
-            befell["duplicated"] += 1
-            again = first._replace(delay=first.delay + (luck.again * longest >> 64))
-            return (first, again)
+    def _arrivals(
+        self, first: Copy, draw: FaultDraw, fault_counts: Counter[str]
+    ) -> tuple[Copy, ...]:
+        max_hold = max(REORDER_WINDOW_NS, 10 * self.delay)
+        if draw.held < self.faults.reorder * _RANGE_64:
+            fault_counts["held back"] += 1
+            first = first._replace(delay=first.delay + (draw.hold * max_hold >> 64))
+        if draw.twice < self.faults.duplicate * _RANGE_64:
+            fault_counts["duplicated"] += 1
+            duplicate = first._replace(delay=first.delay + (draw.again * max_hold >> 64))
+            return (first, duplicate)
         return (first,)
 
 
 def corrupted(datagram: bytes, random: Random) -> bytes:
-    """`datagram` cut short, or with one to eight bits flipped. An empty one stays as it is."""
+    """Return `datagram` truncated or with bits flipped. An empty datagram is returned unchanged."""
     if not datagram:
         return datagram
     return truncated(datagram, random) if random.random() < 0.5 else flipped(datagram, random)
 
 
 def truncated(datagram: bytes, random: Random) -> bytes:
-    """The beginning of `datagram`, at least one byte short."""
+    """Return a random prefix of `datagram` that is at least one byte shorter."""
     return datagram[: random.randrange(len(datagram))]
 
 
 def flipped(datagram: bytes, random: Random) -> bytes:
-    """`datagram` with one to eight bits flipped."""
+    """Return `datagram` with one to eight bits flipped."""
     bits = random.sample(range(8 * len(datagram)), random.randint(1, 8))
-    bent = bytearray(datagram)
+    altered = bytearray(datagram)
     for bit in bits:
-        bent[bit // 8] ^= 1 << bit % 8
-    return bytes(bent)
+        altered[bit // 8] ^= 1 << bit % 8
+    return bytes(altered)

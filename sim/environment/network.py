@@ -1,8 +1,8 @@
-"""The network between the hosts: its links, and the cuts that are in force.
+"""The simulated network: the links between hosts, and the active cuts.
 
-A host is known by its index here. `link.py` decides the fate of a datagram, `partitions.py` which
-ways a cut closes. A link is made when its datagrams can meet a fault, so a thousand hosts over a
-good network cost nothing.
+Hosts are identified by index. `link.py` decides the outcome of each datagram, and `partitions.py`
+decides which directions a cut blocks. A link is created only when faults can affect its datagrams,
+so a fault-free network of a thousand hosts needs no per-link state.
 """
 
 from __future__ import annotations
@@ -11,118 +11,119 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from coterie.sim.environment.event_queue import nanoseconds
-from coterie.sim.environment.faults import Faults, probability
-from coterie.sim.environment.link import Copy, Link, Way, copy_of
-from coterie.sim.partitions import Severance
+from coterie.sim.environment.faults import Faults
+from coterie.sim.environment.link import Copy, Link, Way, make_arrival
+from coterie.sim.partitions import ActivePartition
 
-__all__ = ["Faults", "Network", "probability"]
+__all__ = ["Faults", "Network"]
 
-RECENT = 32
-"""Latest datagrams of the whole network whose bytes a crosswired one can get."""
+MAX_RECENT_DATAGRAMS = 32
+"""The number of recent datagrams, across all links, from which crosswiring takes its bytes."""
 
 QUOTED = 520
-"""Bytes of a datagram that a refusal repeats: as many as those of Linux over IPv4."""
+"""The number of bytes of a datagram that an ICMP error quotes, as on Linux with IPv4."""
 
 PARTITION = "partition"
-"""The name of the cut that `partition` makes and replaces."""
+"""The name of the cut that `Network.partition` creates or replaces."""
 
 
 class Network:
-    """Every link, and the cuts that are in force."""
+    """All links and active cuts."""
 
     def __init__(self, hosts: int, seed: int, faults: Faults) -> None:
         self.faults = faults
-        """The faults of a link for which none were set."""
+        """The default faults, for links without an override."""
         self.befell: Counter[str] = Counter()
-        """How often each fault happened to a datagram so far."""
-        self.cuts: dict[str, Severance] = {}
-        """The cuts in force, by their names."""
+        """The number of times that each fault has occurred."""
+        self.cuts: dict[str, ActivePartition] = {}
+        """The active cuts, by name."""
         self.intact = not (faults.bending or faults.replay)
-        """Whether no datagram can have arrived with altered bytes, or at another member."""
-        self.tuned = False
-        """Whether faults of its own were ever set for a link."""
+        """Whether every datagram so far must have arrived unaltered and at its intended member."""
+        self.has_link_overrides = False
+        """Whether `set_link` has ever been called."""
         self.on_rebind: Callable[[int], object] = int
-        """Called with the host that a NAT forgot; without a driver, this does nothing."""
+        """Called with the index of a host whose NAT mapping changed. The default is a no-op."""
         self._hosts = hosts
         self._seed = seed
-        self._good = None if faults.chancy else nanoseconds(faults.delay, "delay")
+        self._fault_free_delay = None if faults.chancy else nanoseconds(faults.delay, "delay")
         self._links: dict[Way, Link] = {}
-        self._crossing = bool(faults.crosswire)
-        self._recent: deque[tuple[Way, bytes]] = deque(maxlen=RECENT)
+        self._has_crosswire = bool(faults.crosswire)
+        self._recent: deque[tuple[Way, bytes]] = deque(maxlen=MAX_RECENT_DATAGRAMS)
 
     def carry(self, source: int, destination: int, datagram: bytes, now: int = 0) -> Sequence[Copy]:
-        """The copies that arrive of a datagram that is sent now: none, one or two."""
-        way = (source, destination)
-        link = self._links.get(way)
-        if link is None and self._good is None:
-            link = self._link(way)
-        if self._crossing:
-            self._recent.append((way, datagram))
-        if self.cuts and self._severed(source, destination, now):
+        """Return the arrivals of a datagram sent at `now`: none, one, or two if duplicated."""
+        direction = (source, destination)
+        link = self._links.get(direction)
+        if link is None and self._fault_free_delay is None:
+            link = self._link(direction)
+        if self._has_crosswire:
+            self._recent.append((direction, datagram))
+        if self.cuts and self._is_cut(source, destination, now):
             self.befell["cut"] += 1
             if link is not None:
                 link.skip()
             return ()
         if link is None:
-            assert self._good is not None
-            return (copy_of((self._good, datagram, False)),)
-        if not link.chancy:
+            assert self._fault_free_delay is not None
+            return (make_arrival((self._fault_free_delay, datagram, False)),)
+        if not link.has_faults:
             link.skip()
-            return (copy_of((link.delay, datagram, False)),)
-        if link.faults.rebind and link.forgotten():
+            return (make_arrival((link.delay, datagram, False)),)
+        if link.faults.rebind and link.draw_rebind():
             self.on_rebind(source)
         return link.carry(datagram, now, self._recent, self.befell)
 
-    def repeated(self, source: int, destination: int) -> tuple[int, int] | None:
-        """Whether somebody repeats the datagram that this way has carried last: after how many
-        nanoseconds, and to which host.
-        """
+    def draw_replay(self, source: int, destination: int) -> tuple[int, int] | None:
+        """Return (delay in nanoseconds, host index) if the link's last datagram is replayed."""
         link = self._links.get((source, destination))
         if link is None or not link.faults.replay:
             return None
-        return link.repeated(self._hosts)
+        return link.draw_replay(self._hosts)
 
-    def repeat(self, source: int, destination: int, now: int) -> bool:
-        """Whether what is repeated to a host arrives: it does not get through a cut."""
-        if self.cuts and source != destination and self._severed(source, destination, now):
+    def admit_replay(self, source: int, destination: int, now: int) -> bool:
+        """Count a replayed datagram and return whether it arrives. Only a cut can block a
+        replay.
+        """
+        if self.cuts and source != destination and self._is_cut(source, destination, now):
             self.befell["cut"] += 1
             return False
         self.befell["replayed"] += 1
         return True
 
     def refuse(self, source: int, destination: int, now: int) -> int | None:
-        """Nanoseconds until a refusal arrives, this way; None when it never does.
+        """Return the latency of an ICMP error in nanoseconds, or None if the error is lost.
 
-        A refusal meets the firewall, the cuts, the losses and the delays of its way, and no other
-        fault.
+        ICMP errors are subject only to the firewall, cuts, loss and latency of their direction.
         """
-        if self.cuts and self._severed(source, destination, now):
+        if self.cuts and self._is_cut(source, destination, now):
             self.befell["refusal lost"] += 1
             return None
         link = self._links.get((source, destination))
-        if link is None and self._good is not None and not self.faults.silent:
-            return self._good
-        return (link or self._link((source, destination))).refuse(self.befell)
+        if link is None and self._fault_free_delay is not None and not self.faults.silent:
+            return self._fault_free_delay
+        return (link or self._link((source, destination))).draw_icmp_delay(self.befell)
 
     def partition(self, groups: Sequence[Collection[int]], *, one_way: bool, now: int = 0) -> bytes:
-        """Let only hosts of one group reach each other; hosts in no group form one more. With
-        `one_way`, only what the first group sends to the others is lost. Returns the payload of its
-        record in the trace.
+        """Block traffic between `groups`, and return the payload for the trace record.
+
+        Hosts that are in no group form an additional group. With `one_way`, only traffic from the
+        first group to the remaining hosts is blocked.
         """
-        everybody = frozenset(range(self._hosts))
-        rest = everybody.difference(*groups)
+        all_hosts = frozenset(range(self._hosts))
+        rest = all_hosts.difference(*groups)
         cut: dict[int, frozenset[int]] = {}
         for group in groups[:1] if one_way else (*groups, rest):
-            cut |= dict.fromkeys(sorted(group), everybody.difference(group))
+            cut |= dict.fromkeys(sorted(group), all_hosts.difference(group))
         self.cut(PARTITION, cut, now)
         return repr((groups, one_way)).encode()
 
     def rejected(self, source: int, destination: int, now: int) -> int | None:
-        """Nanoseconds until a refusal comes back of a datagram that is sent now, from the firewall
-        that cuts this way; None when there is none, or when it drops datagrams without a word.
+        """Return the nanoseconds until a firewall's ICMP error reaches `source`.
+
+        Return None if the direction is not cut, or if the cut drops datagrams silently.
         """
         for cut in self.cuts.values():
-            if cut.refuses and cut.severs(source, destination, now):
+            if cut.refuses and cut.blocks(source, destination, now):
                 return self._link((source, destination)).delay
         return None
 
@@ -135,29 +136,31 @@ class Network:
         *,
         refuses: bool = False,
     ) -> bytes:
-        """Cut these ways, in place of the cut of this name; with `flap`, in turns of that many
-        nanoseconds. Returns the payload of its record in the trace.
+        """Create or replace the cut called `name`, and return the payload for the trace record.
+
+        `cut` maps each source to its blocked destinations. With `flap`, the cut switches on and off
+        every `flap` nanoseconds.
         """
-        self.cuts[name] = Severance(name, cut, now, flap, refuses=refuses)
-        ways = [(source, sorted(cut[source])) for source in sorted(cut)]
-        return repr((name, ways, flap, refuses) if refuses else (name, ways, flap)).encode()
+        self.cuts[name] = ActivePartition(name, cut, now, flap, refuses=refuses)
+        blocked = [(source, sorted(cut[source])) for source in sorted(cut)]
+        return repr((name, blocked, flap, refuses) if refuses else (name, blocked, flap)).encode()
 
     def heal(self) -> None:
-        """End every cut; links keep what was set for them."""
+        """Remove all cuts. Link overrides stay in effect."""
         self.cuts.clear()
 
     def set_link(self, source: int, destination: int, faults: Faults) -> None:
-        """Set the faults of one direction between two hosts, until they are set again."""
+        """Override the faults of the link from `source` to `destination`."""
         self._link((source, destination)).set(faults)
-        self.tuned = True
+        self.has_link_overrides = True
         self.intact = self.intact and not (faults.bending or faults.replay)
-        self._crossing = self._crossing or bool(faults.crosswire)
+        self._has_crosswire = self._has_crosswire or bool(faults.crosswire)
 
-    def _link(self, way: Way) -> Link:
-        link = self._links.get(way)
+    def _link(self, direction: Way) -> Link:
+        link = self._links.get(direction)
         if link is None:
-            link = self._links[way] = Link(self._seed, way, self.faults)
+            link = self._links[direction] = Link(self._seed, direction, self.faults)
         return link
 
-    def _severed(self, source: int, destination: int, now: int) -> bool:
-        return any(cut.severs(source, destination, now) for cut in self.cuts.values())
+    def _is_cut(self, source: int, destination: int, now: int) -> bool:
+        return any(cut.blocks(source, destination, now) for cut in self.cuts.values())

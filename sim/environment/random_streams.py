@@ -1,8 +1,8 @@
-"""Random streams, all derived from the one seed of a run.
+"""Independent random streams derived from the seed of a run.
 
-Every entity draws from a stream of its own, derived from the seed and the entity's name, so one
-draw more at one node changes no draw at another. Shrinking needs that: without one step, the rest
-of the run still draws the same numbers.
+Each entity has a separate stream, derived from the seed and the entity's name, so an extra draw at
+one node does not change the draws at any other node. Shrinking depends on this: after a step is
+removed, the rest of the run still gets the same random numbers.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from random import Random
 
 
 def derived(seed: int, *name: str | int, size: int = 32) -> bytes:
-    """`size` (at most 64) bytes that depend on nothing but the seed and the name."""
-    # A tab joins the parts: none of our names has one, so no two names read the same.
-    words = "\t".join(map(str, (seed, *name)))
-    return blake2b(words.encode(), digest_size=size, person=b"coterie.sim").digest()
+    """Return `size` pseudorandom bytes (at most 64) that depend only on `seed` and `name`."""
+    # No name component contains a tab, so distinct names always produce distinct paths.
+    path = "\t".join(map(str, (seed, *name)))
+    return blake2b(path.encode(), digest_size=size, person=b"coterie.sim").digest()
 
 
 def stream(seed: int, *name: str | int) -> Random:
-    """The random stream of one entity; also a source of seeded bytes, through its `randbytes`."""
+    """Return the random stream called `name`. Its `randbytes` method provides seeded entropy."""
     return Random(derived(seed, *name))

@@ -1,7 +1,7 @@
-"""The trace of a run, and its hash: equal hashes mean that two runs were equal, event by event.
+"""The event trace of a run. Two runs with the same trace hash are identical, event by event.
 
-Every event adds a record to a running BLAKE2b: its time, kind, node, peer and payload. Only events
-are recorded: reading the state, or splitting one `run` into two, leaves no trace.
+Each event adds its time, kind, node, peer and payload to a running BLAKE2b hash. Only events are
+recorded, so reading state or splitting a `run` call in two does not affect the hash.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from typing import NamedTuple, Self
 _RECORD = Struct("<qBiiI")
 
 NOBODY = -1
-"""Stands for "no node" and "no peer" in a record."""
+"""The placeholder for a missing node, peer or cause in a record."""
 
 
 class Kind(IntEnum):
-    """What happened. The numbers are part of the hash: a new kind goes to the end.
+    """The type of a trace event. The numbers are hashed, so new kinds must go at the end.
 
-    The words are what a timeline says of a kind; one without words is told by its name, with what
-    the record carries.
+    `words` is the description shown in timelines. A kind without a description is shown by name,
+    followed by the record's payload.
     """
 
     words: str
 
     def __new__(cls, number: int, words: str = "") -> Self:
-        """One kind, which is its number."""
+        """Create a member whose value is `number`."""
         kind = int.__new__(cls, number)
         kind._value_ = number
         kind.words = words
@@ -35,57 +35,57 @@ class Kind(IntEnum):
 
     START = 1, "starts"
     WAKE = 2, "wakes"
-    WRITE = 3, "its user writes"
+    WRITE = 3, "local write"
     DELIVER = 4
     """A datagram reached a process."""
     LOSE = 5
-    """The network lost a datagram, by chance, by a cut, or because no host has its address."""
+    """A datagram was lost to a fault or a cut, or because no host has the destination address."""
     REFUSE = 6
-    """A datagram reached a host that is up and has no process for it."""
+    """A datagram reached a host that is up but has no process."""
     VANISH = 7
-    """A datagram reached a host without power, or a socket buffer that was full."""
+    """A datagram reached a host that has no power or whose socket buffer is full."""
     PERSIST = 8, "saves records"
     MEMBER = 9
-    """A member told its user something about another."""
+    """A member reported a membership event to its application."""
     LEAVE = 10, "leaves"
     LEFT = 11, "has left"
     CRASH = 12, "crashed"
     POWER_LOSS = 13, "crashed (power)"
     PAUSE = 14, "paused"
-    RESUME = 15, "goes on"
+    RESUME = 15, "resumed"
     SKEW = 16
     PARTITION = 17
     HEAL = 18, "the partition heals"
     LINK = 19
     CUT = 20
     MEND = 21
-    """One cut was healed, alone."""
+    """A single cut was healed."""
     REBIND = 22
-    """A NAT gave a host another address."""
+    """A NAT assigned a new address to a host."""
     DRIFT = 23
     JUMP = 24
     SLOW = 25
     DISK = 26
-    """A disk became worse, or better."""
+    """The fault settings of a disk changed."""
     ROT = 27
     RESTORE = 28
-    """A disk was replaced by a copy of what it, or another, once held."""
+    """A disk was restored from a snapshot."""
     HALT = 29
-    """A process ended because it could not save its state."""
+    """A process stopped because it could not save its state."""
     UNFIT = 30
-    """A process could not start from what it found on its disk."""
+    """A process could not start from the records on its disk."""
     SAY = 31
-    """A user broadcast something."""
+    """An application or an operator performed an action, such as a broadcast."""
     HEAR = 32
-    """A member told its user what another user said."""
-    BOUNCE = 33, "hears that no process is there"
-    """A process is told that a host had none for a datagram that came from its address."""
+    """A member delivered a user event, a query or a response to its application."""
+    BOUNCE = 33, "receives ICMP port unreachable"
+    """A process received an ICMP error for a datagram sent from its address."""
     SWAP = 34
     """Two hosts exchanged their disks."""
 
 
 class Record(NamedTuple):
-    """One event, as it is kept for a timeline, a report or a comparison of two runs."""
+    """An event, as retained for timelines, reports and trace diffs."""
 
     at: int
     kind: Kind
@@ -93,12 +93,13 @@ class Record(NamedTuple):
     peer: int
     payload: bytes
     cause: int
-    """The place in the log of the event that caused it: for a datagram that arrives, the event in
-    which it was sent; -1 for none."""
+    """The log index of the event that caused this event, or -1. The cause of a datagram's arrival
+    is the event during which the datagram was sent.
+    """
 
 
 class Trace:
-    """The running hash of all events so far; and the events themselves, when they are kept."""
+    """The running hash of all events. With `keep`, the events are also retained in `log`."""
 
     def __init__(self, *, keep: bool = False) -> None:
         self._hash = blake2b(digest_size=16, person=b"coterie.trace")
@@ -114,7 +115,7 @@ class Trace:
         payload: bytes = b"",
         cause: int = NOBODY,
     ) -> int:
-        """Add one event; returns its place in the log. The hash leaves out the cause."""
+        """Add an event and return its log index. `cause` is not included in the hash."""
         self._hash.update(_RECORD.pack(at, kind, node, peer, len(payload)) + payload)
         if self.log is not None:
             self.log.append(Record(at, kind, node, peer, payload, cause))
@@ -122,5 +123,5 @@ class Trace:
         return self.length - 1
 
     def hexdigest(self) -> str:
-        """The hash of all events so far."""
+        """Return the hash of all events so far."""
         return self._hash.hexdigest()

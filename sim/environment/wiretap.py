@@ -1,4 +1,4 @@
-"""Opens the datagrams of simulated members, for those who read the log of a run."""
+"""Decrypts the datagrams in a run's log, for timelines and reports."""
 
 from __future__ import annotations
 
@@ -17,38 +17,40 @@ from coterie.gossip.wire.messages import Message, Opened, decode_datagram, encod
 
 
 class Wiretap:
-    """Has the secret of the cluster, and takes the keys of pairs from their members."""
+    """Decrypts datagrams with the cluster secret and with session keys copied from the senders."""
 
     def __init__(self, secret: bytes) -> None:
         self._sealer = Sealer(secret, bytes)
         self._cipher = Cipher()
         self._keys: dict[bytes, bytes] = {}
-        """The keys of pairs, by their hints."""
+        """The session keys, by key hint."""
 
     def sent(self, peer: Peer, datagram: bytes) -> None:
-        """A member sends a datagram."""
+        """Copy the session key that `peer` used to encrypt `datagram`, if the key is new."""
         hint = nonce_of(datagram)[:HINT_BYTES]
         if datagram[:1] in (PAIR, INTRODUCTION) and hint not in self._keys:
-            pairs = peer._channel.pairs._pairs.values()
-            self._keys.update((pair.hint, pair.key) for pair in pairs if pair.hint == hint)
+            sessions = peer._channel.pairs._pairs.values()
+            self._keys.update(
+                (session.hint, session.key) for session in sessions if session.hint == hint
+            )
 
     def open(self, datagram: bytes) -> Opened:
-        """What a datagram says; `Dropped` for one that no member has sealed."""
+        """Decrypt and decode `datagram`. Raise `Dropped` if no member encrypted it."""
         form, nonce = datagram[:1], nonce_of(datagram)
         if form not in (PAIR, INTRODUCTION):
             return decode_datagram(self._sealer.open(datagram))
-        sealed = datagram[HEAD_BYTES + INTRODUCED_BYTES * (form == INTRODUCTION) :]
+        ciphertext = datagram[HEAD_BYTES + INTRODUCED_BYTES * (form == INTRODUCTION) :]
         key = self._keys.get(nonce[:HINT_BYTES])
-        plain = None if key is None else self._cipher.open(sealed, form, nonce, key)
-        if plain is None:
+        plaintext = None if key is None else self._cipher.open(ciphertext, form, nonce, key)
+        if plaintext is None:
             raise Dropped("unopened")
-        return decode_datagram(plain)
+        return decode_datagram(plaintext)
 
 
 def said(peer: Peer, name: str, message: Message) -> bytes:
-    """The datagram with which a member could say this to another one that it knows."""
-    other = peer._membership.get(name)
-    assert other is not None
-    datagram = peer._outbox.send(other, encode(message))
+    """Return `message` encrypted by `peer` for the known member `name`, without sending it."""
+    recipient = peer._membership.get(name)
+    assert recipient is not None
+    datagram = peer._outbox.send(recipient, encode(message))
     peer._outbox.effects.pop()
     return datagram

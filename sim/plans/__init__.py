@@ -1,1 +1,1 @@
-"""Plans: a run as data, what can happen in one, and how it is played."""
+"""Plans, which describe a simulation run as data, and the code that executes them."""

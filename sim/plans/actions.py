@@ -1,10 +1,11 @@
-"""The actions of plans, by name: faults of nodes and of the network, and what users do.
+"""The actions that plan steps can perform: node faults, network faults and application calls.
 
-An action is a function of a simulation and named arguments. Each argument has a check, so an
-impossible plan is refused before it runs. A step that has no effect when its turn comes (a crash of
-a node that is down, a change at one) is left out: a plan must stay valid when steps are taken away.
+An action is a function that takes a simulation and named arguments. Every argument has a validator,
+so an invalid plan is rejected before it runs. A step that cannot take effect at its scheduled time,
+such as a crash of a node that is already down, is skipped and returns False. This keeps a plan
+valid when shrinking removes steps.
 
-The name of the function is the name of the step in saved plans, so it must not change.
+Saved plans refer to actions by function name, so these functions must not be renamed.
 """
 
 from __future__ import annotations
@@ -26,94 +27,107 @@ from coterie.sim.errors import SimError
 from coterie.sim.invariants.data import ACCOUNT, LEDGER
 from coterie.sim.node_handle import Handle
 from coterie.sim.partitions import SHAPES
-from coterie.sim.plans.arguments import CHECKS, Argument, duration, parts_of
-from coterie.sim.plans.packet_overrides import lay_down
+from coterie.sim.plans.arguments import CHECKS, Argument, duration, field_arguments
+from coterie.sim.plans.packet_overrides import override_next_datagram
 from coterie.sim.simulation import Simulation
-from coterie.sim.value_paths import NESTED, Place
+from coterie.sim.value_paths import NESTABLE_TYPES, Place
 
-Together = Callable[[Mapping[str, Any]], None]
-"""Raises a `SimError` for arguments that do not fit each other."""
+CrossCheck = Callable[[Mapping[str, Any]], None]
+"""Validates a combination of arguments, and raises `SimError` if they conflict."""
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One action: `perform(sim, **arguments)` returns False when it had no effect."""
+    """A plan action. `perform(sim, **arguments)` returns False if the step had no effect."""
 
     perform: Callable[..., bool]
     arguments: Mapping[str, Argument]
     data: bool = False
-    """Whether it is a change of data by a user, and so no fault."""
+    """Whether the action is an application's write to a single value."""
     speech: bool = False
-    """Whether it is an event, a query, or a call of an operator, and so no fault."""
+    """Whether the action is a messaging, coordination or operator call."""
     batch: bool = False
-    """Whether it changes several values together, or for a time. That is not a fault."""
+    """Whether the action changes several values atomically, or sets an expiry."""
     ends: Sequence[str] = ()
-    """The actions that it undoes. `shrink` takes a start and its end away together: apart, a start
-    without its end is another, longer fault."""
+    """The actions that this action undoes.
+
+    `shrink` removes a fault together with the step that ends it. Removing only the end would turn
+    the fault into a different, longer fault.
+    """
     drawn: bool = True
-    """Whether random plans have it, so that a sweep in which it never had an effect says so."""
-    together: Together = lambda _: None
+    """Whether random plans use the action. If so, a sweep reports when the action never took
+    effect.
+    """
+    cross_check: CrossCheck = lambda _: None
 
     @property
     def fault(self) -> bool:
-        """Whether it is none of these."""
+        """Whether the action injects a fault, as opposed to a normal application or operator
+        call.
+        """
         return not (self.data or self.speech or self.batch)
 
     def check(self, given: Mapping[str, Any], nodes: set[str]) -> None:
-        """`SimError` unless these arguments are possible in a cluster of these nodes."""
+        """Raise `SimError` unless the arguments in `given` are valid for a cluster of `nodes`."""
         name = self.perform.__name__
         for key in given:
             if key not in self.arguments:
-                known = ", ".join(self.arguments)
-                raise SimError(f"{name}: unknown argument {key!r}; known are {known}")
+                expected = ", ".join(self.arguments)
+                raise SimError(f"{name}: unknown argument {key!r}; expected one of {expected}")
         for key, argument in self.arguments.items():
             if key in given:
                 argument.check(given[key], f"{name}: {key}", nodes)
             elif argument.required:
-                raise SimError(f"{name} needs {key}")
-        self.together(given)
+                raise SimError(f"{name} requires {key}")
+        self.cross_check(given)
 
 
 ACTIONS: dict[str, Action] = {}
-"""Every action by its name; its decorator enters it."""
+"""All actions, by name. The `action` decorator adds the entries."""
 
 
 def action(
     optional: str = "", /, arguments: Mapping[str, Argument] = {}, **options: Any
 ) -> Callable[[Callable[..., bool]], Callable[..., bool]]:
-    """Make a function an action, which is a fault unless the `options` say what else it is: see
-    `Action`.
+    """Register the decorated function as an action.
 
-    Each argument has the check of its name. It is required unless it has a default; the names of
-    those that the function passes on are in `optional`. `arguments` have checks of their own.
+    Each parameter of the function is validated by the entry with the same name in `CHECKS`, and is
+    required unless it has a default.
+
+    Args:
+        optional: Space-separated names of the arguments that the function accepts through `**`.
+        arguments: Arguments with custom validators.
+        **options: Fields of `Action`. By default, the action counts as a fault.
     """
 
-    def enter(perform: Callable[..., bool]) -> Callable[..., bool]:
-        _, *own = signature(perform).parameters.values()
-        takes = {
-            each.name: Argument(CHECKS[each.name], required=each.default is each.empty)
-            for each in own
-            if each.kind is not each.VAR_KEYWORD
+    def register(perform: Callable[..., bool]) -> Callable[..., bool]:
+        _, *parameters = signature(perform).parameters.values()
+        declared = {
+            parameter.name: Argument(
+                CHECKS[parameter.name], required=parameter.default is parameter.empty
+            )
+            for parameter in parameters
+            if parameter.kind is not parameter.VAR_KEYWORD
         }
-        takes |= {name: Argument(CHECKS[name], required=False) for name in optional.split()}
-        ACTIONS[perform.__name__] = Action(perform, takes | {**arguments}, **options)
+        declared |= {name: Argument(CHECKS[name], required=False) for name in optional.split()}
+        ACTIONS[perform.__name__] = Action(perform, declared | {**arguments}, **options)
         return perform
 
-    return enter
+    return register
 
 
 SESSIONS = "sessions"
 """The name of the map that `visit` writes to."""
 
-# Faults of nodes.
+# Node faults.
 
 
-def _valid_hostname(given: Mapping[str, Any]) -> None:
+def _check_hostname(given: Mapping[str, Any]) -> None:
     if not is_name(given.get("hostname", "none")):
-        raise SimError(f"hostname must be a valid member name, not {given['hostname']!r}")
+        raise SimError(f"hostname must be a valid member name, got {given['hostname']!r}")
 
 
-@action(together=_valid_hostname)
+@action(cross_check=_check_hostname)
 def configure(
     sim: Simulation,
     node: str,
@@ -126,11 +140,13 @@ def configure(
 ) -> bool:
     """Change the settings of a node that has not started yet.
 
-    With `hostname`, the member has no configured name. With `late`, the node does not start until
-    a `restart` step. With `expects_all`, its setting `expected` names all nodes. `address` is
-    "configured" if the node never changes its address, "guessed" if it first announces an address
-    that no member reaches, "dual" if it sends from a second, IPv6 address, and "translated" if it
-    does so without announcing that address.
+    With `hostname`, the member has no configured name. With `late`, the node does not start until a
+    `restart` step. With `expects_all`, the `expected` setting lists all nodes. `address` is one of:
+
+    * "configured": the node never changes its address.
+    * "guessed": the node first advertises an address that no member can reach.
+    * "dual": the node sends from a second, IPv6 address.
+    * "translated": like "dual", but the node does not advertise the second address.
     """
     host = sim._hosts[node]
     if host.boots:
@@ -147,13 +163,13 @@ def configure(
     elif address in ("dual", "translated"):
         host.seen_as = host.address._replace(host=f"fd00::{host.index + 1:x}")
         host.second_address = host.seen_as if address == "dual" else None
-        sim._world._at_address[host.seen_as] = sim._world._given[host.seen_as] = host
+        sim._world._hosts_by_address[host.seen_as] = sim._world._nat_addresses[host.seen_as] = host
     return True
 
 
 @action()
 def crash(sim: Simulation, node: str, power: bool = False) -> bool:
-    """The process ends at once; with `power`, its host loses power."""
+    """Kill the process. With `power`, also cut the host's power."""
     return _if_running(sim[node], lambda handle: handle.crash(power=power))
 
 
@@ -165,8 +181,11 @@ def restart(
     snapshot: str | None = None,
     clone: str | None = None,
 ) -> bool:
-    """A new process starts, on the same disk, on an empty one, on the snapshot of this name, or on
-    a copy of the disk of another node; of these, the last that is given.
+    """Start a new process, by default from the node's existing disk.
+
+    The process can instead start from an empty disk (`lose_disk`), from a named `snapshot`, or from
+    a copy of the disk of the node `clone`. If several are given, the later option in this list
+    wins.
     """
     disk = None if snapshot is None else sim.snapshots.get(snapshot)
     if sim[node].running or (snapshot is not None and clone is None and disk is None):
@@ -179,121 +198,121 @@ def restart(
 
 @action()
 def snapshot(sim: Simulation, node: str, name: str) -> bool:
-    """The content of the disk is kept under this name, for a restart."""
+    """Save the contents of the disk under `name`, for a later `restart`."""
     sim.snapshots[name] = sim[node].snapshot()
     return True
 
 
-def _two(given: Mapping[str, Any]) -> None:
+def _check_distinct_nodes(given: Mapping[str, Any]) -> None:
     if given["a"] == given["b"]:
-        raise SimError(f"a and b are two nodes, not {given['a']} twice")
+        raise SimError(f"a and b must be different nodes, got {given['a']} twice")
 
 
-@action(together=_two)
+@action(cross_check=_check_distinct_nodes)
 def swap(sim: Simulation, a: str, b: str) -> bool:
-    """Two nodes that are down exchange their disks: each volume comes back under another name."""
-    return _possible(lambda: sim[a].swap(sim[b]))
+    """Exchange the disks of two stopped nodes, so that each volume returns under a new name."""
+    return _attempt(lambda: sim[a].swap(sim[b]))
 
 
 @action()
 def pause(sim: Simulation, node: str) -> bool:
-    """The process is paused."""
+    """Pause the process."""
     return _if_running(sim[node], Handle.pause)
 
 
 @action(ends=["pause"])
 def resume(sim: Simulation, node: str) -> bool:
-    """The process goes on."""
+    """Resume the process."""
     return _if_running(sim[node], Handle.resume)
 
 
 @action()
 def leave(sim: Simulation, node: str, handover: float = 0.0) -> bool:
-    """The member leaves, and its process ends; a paused one goes on first."""
+    """Leave the cluster and exit. A paused process is resumed first."""
     _if_running(sim[node], Handle.resume)
     return _if_running(sim[node], lambda handle: handle.leave(handover))
 
 
 @action(drawn=False)
 def skew(sim: Simulation, node: str, seconds: float) -> bool:
-    """The wall clock is this many seconds ahead from now on."""
+    """Set the wall clock `seconds` ahead of the true time."""
     return _if_running(sim[node], lambda handle: handle.skew(seconds))
 
 
 @action(ends=["drift"])
 def drift(sim: Simulation, node: str, rate: float) -> bool:
-    """Both clocks gain that many seconds per second from now on."""
+    """Make both clocks gain `rate` seconds per second."""
     sim[node].drift(rate)
     return True
 
 
-def _forward(given: Mapping[str, Any]) -> None:
+def _check_monotonic_jump(given: Mapping[str, Any]) -> None:
     if given.get("monotonic") and given["seconds"] < 0:
-        raise SimError("jump: the monotonic clock only moves forward: seconds is a number from 0")
+        raise SimError(
+            "jump: the monotonic clock only moves forward, so seconds cannot be negative"
+        )
 
 
-@action(together=_forward)
+@action(cross_check=_check_monotonic_jump)
 def jump(sim: Simulation, node: str, seconds: float, monotonic: bool = False) -> bool:
-    """The wall clock jumps; with `monotonic`, both clocks do, forward only."""
+    """Move the wall clock by `seconds`. With `monotonic`, move both clocks, forward only."""
     sim[node].jump(seconds, monotonic=monotonic)
     return True
 
 
 @action(arguments={"seconds": Argument(duration)}, ends=["slow"])
 def slow(sim: Simulation, node: str, seconds: float, inbox: int | None = None) -> bool:
-    """The process needs this many seconds for every event from now on."""
+    """Make the process take `seconds` to handle each event."""
     sim[node].slow(seconds, *([] if inbox is None else [inbox]))
     return True
 
 
 @action()
 def rebind(sim: Simulation, node: str, forwarded: bool = True) -> bool:
-    """A NAT gives the node a new address."""
+    """Give the node a new NAT address."""
     sim[node].rebind(forwarded=forwarded)
     return True
 
 
-@action(arguments=parts_of(Health), ends=["disk"])
+@action(arguments=field_arguments(Health), ends=["disk"])
 def disk(sim: Simulation, node: str, **health: float) -> bool:
-    """The disk has these faults from now on, and no others."""
+    """Replace the fault settings of the disk."""
     sim[node].disk(**health)
     return True
 
 
 @action()
 def rot(sim: Simulation, node: str, records: int = 1) -> bool:
-    """A bit flips in that many records of the disk."""
+    """Flip one bit in each of `records` disk records."""
     return sim[node].rot(records) > 0
 
 
 @action()
 def damage(sim: Simulation, node: str, name: str, key: str) -> bool:
     """Lose one entry of a map from the memory of a process."""
-    return _possible(lambda: maintenance.damage(sim[node], name, key))
+    return _attempt(lambda: maintenance.damage(sim[node], name, key))
 
 
-# Faults of the network.
+# Network faults.
 
 
 @action(drawn=False)
 def partition(sim: Simulation, groups: list[list[str]], one_way: bool = False) -> bool:
-    """Only nodes of one group reach each other."""
+    """Block traffic between `groups`."""
     sim.partition(*groups, one_way=one_way)
     return True
 
 
 @action(ends=["partition", "cut", "sever"], drawn=False)
 def heal(sim: Simulation) -> bool:
-    """The partition and every cut end."""
+    """Remove the partition and all cuts."""
     sim.heal()
     return True
 
 
 @action()
 def cut(sim: Simulation, name: str, pairs: list[list[str]], flap: float = 0.0) -> bool:
-    """The first of each pair no longer reaches the second; with `flap`, in turns of that many
-    seconds.
-    """
+    """Block each (source, destination) pair. With `flap`, toggle the cut every `flap` seconds."""
     sim.cut([(source, destination) for source, destination in pairs], name=name, flap=flap)
     return True
 
@@ -307,16 +326,14 @@ def sever(
     flap: float = 0.0,
     refuses: bool = False,
 ) -> bool:
-    """A cut of one of the `SHAPES`, over these nodes in this order; with `refuses`, by a firewall
-    that rejects.
-    """
+    """Apply a cut from `SHAPES` to `nodes`, in order. With `refuses`, return ICMP errors."""
     sim.cut(SHAPES[shape](nodes), name=name, flap=flap, refuses=refuses)
     return True
 
 
 @action(ends=["cut", "sever"])
 def mend(sim: Simulation, name: str) -> bool:
-    """The cut of this name ends."""
+    """Heal the cut called `name`."""
     cut = sim.cuts.get(name)
     if cut is None or not cut.active:
         return False
@@ -324,159 +341,159 @@ def mend(sim: Simulation, name: str) -> bool:
     return True
 
 
-@action(arguments=parts_of(Faults), ends=["link"], together=_two)
+@action(arguments=field_arguments(Faults), ends=["link"], cross_check=_check_distinct_nodes)
 def link(sim: Simulation, a: str, b: str, **faults: float) -> bool:
-    """The direction from a to b has these faults from now on; the others are as everywhere."""
+    """Override the faults of the link from `a` to `b`. Omitted faults use the network defaults."""
     sim.link(a, b, **faults)
     return True
 
 
-@action(drawn=False, together=_two)
+@action(drawn=False, cross_check=_check_distinct_nodes)
 def fate(sim: Simulation, a: str, b: str, arrives: Sequence[float] = ()) -> bool:
-    """The next datagram from a to b arrives once for each of these delays in seconds; with none, it
-    is lost.
+    """Deliver the next datagram from `a` to `b` once per delay in `arrives`, given in seconds.
+
+    If `arrives` is empty, the datagram is lost.
     """
-    lay_down(sim, a, b, arrives)
+    override_next_datagram(sim, a, b, arrives)
     return True
 
 
 @action()
 def lie(sim: Simulation, node: str, what: str, about: str, accuser: str | None = None) -> bool:
-    """A member lies to all others about a member. An accusation may be in the name of a third."""
-    return _possible(lambda: sim[node].lie(what, about, accuser or node))
+    """Send a forged claim about a member to all members, optionally in the name of `accuser`."""
+    return _attempt(lambda: sim[node].lie(what, about, accuser or node))
 
 
 @action()
 def garble(sim: Simulation, node: str, times: int = 1) -> bool:
     """Send a malformed variant before each of the next `times` messages of a member."""
-    return _possible(lambda: maintenance.garble(sim[node], times))
+    return _attempt(lambda: maintenance.garble(sim[node], times))
 
 
 @action()
 def lose_services(sim: Simulation, node: str) -> bool:
-    """Remove the service records of the other members, which have to write them again."""
-    return _possible(lambda: maintenance.lose_services(sim[node]))
+    """Remove the service records of the other members, which must then rewrite their records."""
+    return _attempt(lambda: maintenance.lose_services(sim[node]))
 
 
 @action()
 def notice_exit(sim: Simulation, node: str, who: str) -> bool:
     """Report a crashed process to a member, as the operating system does within a local group."""
-    return _possible(lambda: maintenance.notice_exit(sim[node], sim[who]))
+    return _attempt(lambda: maintenance.notice_exit(sim[node], sim[who]))
 
 
 @action()
 def expel(sim: Simulation, node: str, who: str, secret: str) -> bool:
-    """An operator expels a member: this becomes the only secret, and all others get it."""
-    return _possible(lambda: sim[node].expel(who, secret))
+    """Expel the member `who`, by making `secret` the only secret of all remaining members."""
+    return _attempt(lambda: sim[node].expel(who, secret))
 
 
-# Events, queries, and the calls of operators.
+# Messaging, coordination and operator calls.
 
 
 @action(speech=True)
 def broadcast(
     sim: Simulation, node: str, topic: str, payload: object = None, times: int = 1, size: int = 0
 ) -> bool:
-    """A user sends an event to those of all nodes; that many times, as long as there is room. With
-    `size`, a text of that many letters goes with the payload.
+    """Broadcast a user event up to `times` times, as queue capacity allows.
+
+    With `size`, pad the payload with a string of `size` characters.
     """
     if size:
         payload = [payload, " ".join(map(str, range(size)))[:size]]
-    said = [_possible(lambda: sim[node].broadcast(topic, payload) > 0) for _ in range(times)]
-    return any(said)
+    results = [_attempt(lambda: sim[node].broadcast(topic, payload) > 0) for _ in range(times)]
+    return any(results)
 
 
 @action("payload only relays think decline zone", speech=True)
 def query(sim: Simulation, node: str, topic: str, timeout: float, **options: Any) -> bool:
-    """A user sends a query to those of all nodes, or `only` of some; after `think` seconds these
-    answer, or decline.
-    """
-    return _possible(lambda: sim[node].query(topic, timeout=timeout, **options) > 0)
+    """Send a query. See `Handle.query` for the options."""
+    return _attempt(lambda: sim[node].query(topic, timeout=timeout, **options) > 0)
 
 
 @action(speech=True)
 def set_tags(sim: Simulation, node: str, tags: dict[str, str]) -> bool:
-    """A member has these tags and no others from now on."""
-    return _possible(lambda: sim[node].set_tags(tags))
+    """Replace the tags of a member."""
+    return _attempt(lambda: sim[node].set_tags(tags))
 
 
 @action(speech=True)
 def force_leave(sim: Simulation, node: str, who: str) -> bool:
-    """An operator forces a member to leave that is suspected or failed."""
-    return _possible(lambda: sim[node].force_leave(who))
+    """Force the suspected or failed member `who` to leave."""
+    return _attempt(lambda: sim[node].force_leave(who))
 
 
 @action(speech=True)
 def add_secret(sim: Simulation, node: str, secret: str) -> bool:
-    """An operator lets a further secret in."""
-    return _possible(lambda: sim[node].add_secret(secret))
+    """Add a secret to the keyring."""
+    return _attempt(lambda: sim[node].add_secret(secret))
 
 
 @action(speech=True)
 def remove_secret(sim: Simulation, node: str, secret: str) -> bool:
-    """An operator removes a secret; the one in the settings of all nodes is "first"."""
-    return _possible(lambda: sim[node].remove_secret(secret))
+    """Remove a secret from the keyring. The initially configured secret is called "first"."""
+    return _attempt(lambda: sim[node].remove_secret(secret))
 
 
 @action(speech=True)
 def arrive(sim: Simulation, node: str, topic: str, entry: str) -> bool:
-    """A user adds an entry to a topic of presence."""
-    return _possible(lambda: sim[node].arrive(topic, entry))
+    """Add an entry to a presence topic."""
+    return _attempt(lambda: sim[node].arrive(topic, entry))
 
 
 @action(speech=True)
 def depart(sim: Simulation, node: str, topic: str, entry: str) -> bool:
-    """A user removes an entry that was added there."""
-    return _possible(lambda: sim[node].depart(topic, entry))
+    """Remove a presence entry that the same node added."""
+    return _attempt(lambda: sim[node].depart(topic, entry))
 
 
 @action(speech=True)
 def offer(sim: Simulation, node: str, name: str) -> bool:
-    """A user registers an instance of a service."""
-    return _possible(lambda: sim[node].offer(name))
+    """Register a service instance."""
+    return _attempt(lambda: sim[node].offer(name))
 
 
 @action(speech=True)
 def withdraw(sim: Simulation, node: str, name: str) -> bool:
-    """A user deregisters it."""
-    return _possible(lambda: sim[node].withdraw(name))
+    """Deregister a service instance."""
+    return _attempt(lambda: sim[node].withdraw(name))
 
 
 @action(speech=True)
 def stand(sim: Simulation, node: str, name: str, majority: bool = False) -> bool:
-    """A member becomes a candidate."""
-    return _possible(lambda: sim[node].stand(name, majority=majority))
+    """Become a candidate in an election."""
+    return _attempt(lambda: sim[node].stand(name, majority=majority))
 
 
 @action(speech=True)
 def resign(sim: Simulation, node: str, name: str) -> bool:
-    """A candidate gives up, or a leader lets others lead."""
-    return _possible(lambda: sim[node].resign(name))
+    """Withdraw from an election, giving up leadership if the node is the leader."""
+    return _attempt(lambda: sim[node].resign(name))
 
 
 @action(speech=True)
 def hit(
     sim: Simulation, node: str, name: str, exact: bool = False, times: int = 1, per: float = 2.0
 ) -> bool:
-    """A user uses a limit, that many times at once."""
-    return _possible(lambda: sim[node].hit(name, times, exact=exact, per=per))
+    """Count `times` hits against a rate limit in a single call."""
+    return _attempt(lambda: sim[node].hit(name, times, exact=exact, per=per))
 
 
 @action(speech=True)
 def sharded(sim: Simulation, node: str, verb: str, key: str) -> bool:
-    """A user puts, gets or deletes an entry of a sharded map."""
-    return _possible(lambda: sim[node].sharded(verb, key))
+    """Put, get, list or delete an entry of a sharded map."""
+    return _attempt(lambda: sim[node].sharded(verb, key))
 
 
 @action(speech=True)
 def invalidate(sim: Simulation, node: str, key: str | None = None) -> bool:
     """Invalidate one key of a cache at all members, or the whole cache."""
-    return _possible(lambda: maintenance.invalidate(sim[node], key))
+    return _attempt(lambda: maintenance.invalidate(sim[node], key))
 
 
 @action(speech=True)
 def backup(sim: Simulation, node: str, name: str) -> bool:
-    """Make a backup, and keep it under this name."""
+    """Make a backup and save it under `name`."""
     with suppress(SimError):
         sim.backups[name] = maintenance.back_up(sim[node])
         return True
@@ -485,74 +502,75 @@ def backup(sim: Simulation, node: str, name: str) -> bool:
 
 @action(speech=True)
 def restore(sim: Simulation, node: str, name: str) -> bool:
-    """Merge the backup of this name."""
-    pieces = sim.backups.get(name)
-    return pieces is not None and _possible(lambda: maintenance.restore(sim[node], pieces))
+    """Merge the backup called `name`."""
+    chunks = sim.backups.get(name)
+    return chunks is not None and _attempt(lambda: maintenance.restore(sim[node], chunks))
 
 
 @action(speech=True)
 def inspect(sim: Simulation, node: str) -> bool:
     """Read every view of a node, and check that the views agree."""
-    return _possible(lambda: inspection.inspect(sim[node]))
+    return _attempt(lambda: inspection.inspect(sim[node]))
 
 
 @action(speech=True)
 def verify(sim: Simulation, node: str, who: str) -> bool:
     """Compare all data with another member, as `coterie verify` does."""
-    return _possible(lambda: maintenance.verify(sim[node], sim[who]))
+    return _attempt(lambda: maintenance.verify(sim[node], sim[who]))
 
 
 @action(speech=True)
 def join(sim: Simulation, node: str, who: str) -> bool:
     """Add the address of another node to the join addresses of a running member."""
-    return _possible(lambda: maintenance.join(sim[node], sim[who]))
+    return _attempt(lambda: maintenance.join(sim[node], sim[who]))
 
 
 @action(speech=True)
 def purge(sim: Simulation, node: str, name: str) -> bool:
     """Remove the counter tombstones of an erased name, once all members have seen the erasure."""
-    return _possible(lambda: maintenance.purge(sim[node], name))
+    return _attempt(lambda: maintenance.purge(sim[node], name))
 
 
-def _possible(say: Callable[[], bool]) -> bool:
-    """The result of the call; False too when it fails: the node is down, paused or full."""
+def _attempt(operation: Callable[[], bool]) -> bool:
+    """Return the result of `operation`, or False if the node is down, paused or full."""
     try:
-        return say()
+        return operation()
     except (SimError, OverLimit):
         return False
 
 
-# Changes of several values together.
+# Batches and expiry.
 
 
-class ChangeOfMindError(Exception):
-    """Ends the block of a batch, of which nothing happens then."""
+class AbortBatchError(Exception):
+    """Raised inside a batch to roll the batch back."""
 
 
 @action(batch=True)
 def move(
     sim: Simulation, node: str, amount: int, source: str, target: str, regret: bool = False
 ) -> bool:
-    """A user moves an amount from one account to another, and notes it in the ledger; with
-    `regret`, an error comes last.
+    """Move `amount` between two accounts and update the ledger, in a single batch.
+
+    With `regret`, abort the batch after the last write.
     """
     handle = sim[node]
     if not handle.running:
         return False
     accounts = ACCOUNT + source, ACCOUNT + target
     sim._world.watch.data.batches.moves(*accounts)
-    with suppress(ChangeOfMindError, OutOfRange, OverLimit), handle.batch():
+    with suppress(AbortBatchError, OutOfRange, OverLimit), handle.batch():
         handle.counter(accounts[0]).decrement(amount)
         handle.counter(accounts[1]).increment(amount)
         handle.map(LEDGER).update({"in": amount, "out": -amount})
         if regret:
-            raise ChangeOfMindError
+            raise AbortBatchError
     return True
 
 
 @action(batch=True)
 def drop(sim: Simulation, node: str, name: str) -> bool:
-    """A user drops a name."""
+    """Drop the value called `name`."""
     try:
         sim[node].drop(name)
     except (KeyError, SimError, OverLimit):
@@ -562,33 +580,33 @@ def drop(sim: Simulation, node: str, name: str) -> bool:
 
 @action(arguments={"seconds": Argument(duration)}, batch=True)
 def visit(sim: Simulation, node: str, visitor: str, seconds: float) -> bool:
-    """A user begins or prolongs a session, which lives for that many seconds."""
+    """Start or extend the session of `visitor`, with a TTL of `seconds`."""
     handle = sim[node]
     if not handle.running or not seconds:
         return False
-    return _possible(lambda: bool(handle.map(SESSIONS).put(visitor, round(sim.now, 3), seconds)))
+    return _attempt(lambda: bool(handle.map(SESSIONS).put(visitor, round(sim.now, 3), seconds)))
 
 
 @action(batch=True)
 def erase(sim: Simulation, node: str, name: str, key: str | None = None) -> bool:
     """Erase a value, or one of its keys."""
-    return _possible(lambda: maintenance.erase(sim[node], name, key))
+    return _attempt(lambda: maintenance.erase(sim[node], name, key))
 
 
 @action(batch=True)
 def undelete(sim: Simulation, node: str, name: str) -> bool:
-    """Write again what the backup of this name has, and the node lacks."""
-    pieces = sim.backups.get(name)
-    return pieces is not None and _possible(lambda: maintenance.undelete(sim[node], pieces))
+    """Rewrite the deleted entries that the backup called `name` contains."""
+    chunks = sim.backups.get(name)
+    return chunks is not None and _attempt(lambda: maintenance.undelete(sim[node], chunks))
 
 
 @action(arguments={"seconds": Argument(duration, required=False)}, batch=True)
 def expire(sim: Simulation, node: str, name: str, seconds: float | None = None) -> bool:
-    """Drop a name after `seconds`. Without `seconds`, cancel that."""
-    return _possible(lambda: maintenance.expire(sim[node], name, seconds))
+    """Schedule `name` to be dropped after `seconds`. Without `seconds`, cancel the expiry."""
+    return _attempt(lambda: maintenance.expire(sim[node], name, seconds))
 
 
-# Changes of data.
+# Writes to single values.
 
 CHANGES: dict[str, tuple[str, str]] = {
     "increment": ("counter gcounter bounded", "amount"),
@@ -606,80 +624,85 @@ CHANGES: dict[str, tuple[str, str]] = {
     "update": ("map", "entries"),
     "delete": ("map ormap", "key"),
 }
-"""Each change by a user: the types that have it, the usual one first, and its arguments beside
-`node`, `name`, `type` and `path`, in the order of the method's parameters."""
+"""Maps each write action to (supported types, arguments), both separated by spaces.
 
-PRESENT = frozenset({"remove", "delete"})
-"""The changes that need an existing element or key."""
+The first type is the default. The arguments are in the order of the method's parameters, and are in
+addition to `node`, `name`, `type` and `path`.
+"""
+
+NEEDS_EXISTING_KEY = frozenset({"remove", "delete"})
+"""The write actions that require the element or key to exist."""
 
 
 def place(do: str, arguments: Mapping[str, Any]) -> Place:
-    """The value that a change with these arguments changes."""
-    usual = CHANGES[do][0].split()[0]
-    return Place(arguments.get("type", usual), arguments["name"], arguments.get("path", ""))
+    """Return the value that the write action `do` modifies."""
+    default_type = CHANGES[do][0].split()[0]
+    return Place(arguments.get("type", default_type), arguments["name"], arguments.get("path", ""))
 
 
-def _enter(do: str) -> None:
-    """Make a change an action."""
-    kinds, given = (words.split() for words in CHANGES[do])
+def _register_change(do: str) -> None:
+    """Register the entry `do` of `CHANGES` as an action."""
+    kinds, parameter_names = (names.split() for names in CHANGES[do])
 
     def perform(sim: Simulation, **arguments: Any) -> bool:
-        values = [arguments[name] for name in given]
-        return _changed(sim, arguments["node"], place(do, arguments), do, values)
+        values = [arguments[name] for name in parameter_names]
+        return _apply_change(sim, arguments["node"], place(do, arguments), do, values)
 
-    def kind(value: Any, what: str, _: set[str]) -> None:
+    def check_type(value: Any, label: str, _: set[str]) -> None:
         if value not in kinds:
-            raise SimError(f"{what} is one of {', '.join(kinds)}, not {value!r}")
+            raise SimError(f"{label} must be one of {', '.join(kinds)}, got {value!r}")
 
-    def together(arguments: Mapping[str, Any]) -> None:
-        where = place(do, arguments)
-        if where.path and where.kind not in NESTED:
-            raise SimError(f"{do}: there is no {where.kind} within a map: leave path out")
+    def cross_check(arguments: Mapping[str, Any]) -> None:
+        target = place(do, arguments)
+        if target.path and target.kind not in NESTABLE_TYPES:
+            raise SimError(f"{do}: a {target.kind} cannot be nested in a map; omit path")
 
     perform.__name__ = do
-    takes = {
+    declared = {
         name: Argument(CHECKS[name], required=name != "path")
-        for name in ("node", "name", "path", *given)
+        for name in ("node", "name", "path", *parameter_names)
     }
-    takes["type"] = Argument(kind, required=False)
-    ACTIONS[do] = Action(perform, takes, data=True, together=together)
+    declared["type"] = Argument(check_type, required=False)
+    ACTIONS[do] = Action(perform, declared, data=True, cross_check=cross_check)
 
 
 for _do in CHANGES:
-    _enter(_do)
+    _register_change(_do)
 
 
 def check_ends(actions: Mapping[str, Action]) -> None:
-    """`TypeError` when an action undoes one that does not exist: `shrink` would never find it."""
-    for name, each in actions.items():
-        for undone in each.ends:
+    """Raise `TypeError` if an action undoes an unknown action, which `shrink` could never match."""
+    for name, declared in actions.items():
+        for undone in declared.ends:
             if undone not in actions:
-                raise TypeError(f"the action {name} ends {undone!r}, and there is no such action")
+                raise TypeError(f"the action {name} ends the unknown action {undone!r}")
 
 
 check_ends(ACTIONS)
 
 
-def _changed(sim: Simulation, node: str, where: Place, do: str, given: list[Any]) -> bool:
-    """Change a value; False when that is impossible: the value has another type, or a node, an
-    element or a right is missing.
+def _apply_change(sim: Simulation, node: str, target: Place, do: str, values: list[Any]) -> bool:
+    """Modify a value and return True.
+
+    Return False if the value has a different type, or if a node, an element or sufficient rights
+    are missing.
     """
     if not sim[node].running:
         return False
     try:
-        value = where.open(sim[node])
+        value = target.open(sim[node])
         if do == "transfer":
-            own, to = sim._world.member_of(node), sim._world.member_of(given[1])
-            is_name_conflict = own == to and node != given[1]
-            given = [given[0], to]
-            if is_name_conflict or sim[node].members().get(to) != "alive":
+            sender, recipient = sim._world.member_of(node), sim._world.member_of(values[1])
+            is_name_conflict = sender == recipient and node != values[1]
+            values = [values[0], recipient]
+            if is_name_conflict or sim[node].members().get(recipient) != "alive":
                 return False
     except CrdtError:
         return False
-    if do in PRESENT and given[0] not in value:
+    if do in NEEDS_EXISTING_KEY and values[0] not in value:
         return False
     try:
-        getattr(value, "set" if do == "assign" else do)(*given)
+        getattr(value, "set" if do == "assign" else do)(*values)
     except (InsufficientRights, OutOfRange, OverLimit):
         return False
     return True

@@ -1,4 +1,4 @@
-"""The arguments of actions, each with a check that refuses impossible values."""
+"""Validators for the arguments of plan actions."""
 
 from __future__ import annotations
 
@@ -25,202 +25,204 @@ from coterie.sim.partitions import SHAPES
 
 MILLISECOND = 1_000_000
 
-MAX_TEXT = 512
-"""Bytes of a name or a key of data: enough for any, and few enough to fit when escaped."""
+MAX_STRING_BYTES = 512
+"""The maximum size of a name or a key. Generous, but small enough to fit when escaped."""
 
-TIMES_MAX = 10_000
-"""Events that one step may send. All are sent at one moment."""
+MAX_EVENTS_PER_STEP = 10_000
+"""The maximum number of events that a step may send. All are sent at the same instant."""
 
 SIZE_MAX = 64 * 1024
-"""Letters that a step may add to an event, so that it needs many datagrams."""
+"""The maximum padding that a step may add to an event, to make the event span many datagrams."""
 
 Check = Callable[[Any, str, set[str]], None]
-"""Raises a `SimError` for an impossible argument: (its value, its name, the names of the nodes)."""
+"""Takes (value, label for error messages, node names), and raises `SimError` if invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class Argument:
-    """One argument of an action."""
+    """The validator of an action's argument, and whether the argument is required."""
 
     check: Check
     required: bool = True
 
 
-def _number(low: int, high: int = 2**63 - 1) -> Check:
-    most = "2**63 - 1" if high == 2**63 - 1 else high
+def _integer_between(low: int, high: int = 2**63 - 1) -> Check:
+    high_text = "2**63 - 1" if high == 2**63 - 1 else high
 
-    def check(value: Any, what: str, _: set[str]) -> None:
+    def check(value: Any, label: str, _: set[str]) -> None:
         if type(value) is not int or not low <= value <= high:
-            raise SimError(f"{what} is a number from {low} to {most}, not {value!r}")
+            raise SimError(f"{label} must be an integer from {low} to {high_text}, got {value!r}")
 
     return check
 
 
 def _one_of(known: Collection[str], kind: str) -> Check:
-    def check(value: Any, what: str, _: set[str]) -> None:
+    def check(value: Any, label: str, _: set[str]) -> None:
         if type(value) is not str or value not in known:
-            raise SimError(f"{what}: there is no {kind} {value!r}: {', '.join(known)}")
+            raise SimError(f"{label}: unknown {kind} {value!r}; expected one of {', '.join(known)}")
 
     return check
 
 
-def _node(value: Any, what: str, nodes: set[str]) -> None:
+def _node(value: Any, label: str, nodes: set[str]) -> None:
     if type(value) is not str or value not in nodes:
-        raise SimError(f"{what}: there is no node {value!r}: they are n0 to n{len(nodes) - 1}")
+        raise SimError(
+            f"{label}: there is no node {value!r}: the nodes are n0 to n{len(nodes) - 1}"
+        )
 
 
-def _groups(value: Any, what: str, nodes: set[str]) -> None:
+def _groups(value: Any, label: str, nodes: set[str]) -> None:
     if type(value) is not list or not all(type(group) is list for group in value):
-        raise SimError(f"{what} is a list of lists of nodes, not {value!r}")
-    placed = [name for group in value for name in group]
-    for name in placed:
-        _node(name, what, nodes)
-        if placed.count(name) > 1:
-            raise SimError(f"{what}: {name} is in two groups")
+        raise SimError(f"{label} must be a list of lists of nodes, got {value!r}")
+    names = [name for group in value for name in group]
+    for name in names:
+        _node(name, label, nodes)
+        if names.count(name) > 1:
+            raise SimError(f"{label}: {name} is in two groups")
 
 
-def _text(value: Any, what: str, _: set[str]) -> None:
+def _string(value: Any, label: str, _: set[str]) -> None:
     if type(value) is not str:
-        raise SimError(f"{what} is text, not {value!r}")
+        raise SimError(f"{label} must be a string, got {value!r}")
     try:
         size = len(value.encode())
-    except UnicodeEncodeError:  # half a pair, which JSON can write
-        raise SimError(f"{what} is text, and {value!r} cannot be encoded") from None
-    if size > MAX_TEXT:
-        raise SimError(f"{what} is text of at most {MAX_TEXT} bytes, and this has more")
+    except UnicodeEncodeError:  # JSON can represent a lone surrogate.
+        raise SimError(f"{label}: {value!r} cannot be encoded as UTF-8") from None
+    if size > MAX_STRING_BYTES:
+        raise SimError(f"{label} must be at most {MAX_STRING_BYTES} bytes long, got {size}")
 
 
-def _flag(value: Any, what: str, _: set[str]) -> None:
+def _boolean(value: Any, label: str, _: set[str]) -> None:
     if type(value) is not bool:
-        raise SimError(f"{what} is true or false, not {value!r}")
+        raise SimError(f"{label} must be true or false, got {value!r}")
 
 
-def duration(value: Any, what: str, _: set[str]) -> None:
-    """The check of a time that is not negative."""
-    nanoseconds(value, what)
+def duration(value: Any, label: str, _: set[str]) -> None:
+    """Check that `value` is a non-negative number of seconds."""
+    nanoseconds(value, label)
 
 
-def _seconds(value: Any, what: str, _: set[str]) -> None:
-    finite(value, f"{what} is a number of seconds")
+def _seconds(value: Any, label: str, _: set[str]) -> None:
+    finite(value, f"{label} must be a number of seconds")
 
 
-def _several(value: Any, what: str, nodes: set[str]) -> None:
+def _two_or_more_nodes(value: Any, label: str, nodes: set[str]) -> None:
     if type(value) is not list or len(value) < 2:
-        raise SimError(f"{what} is a list of two nodes or more, not {value!r}")
-    _groups([value], what, nodes)
+        raise SimError(f"{label} must be a list of at least two nodes, got {value!r}")
+    _groups([value], label, nodes)
 
 
-def _pairs(value: Any, what: str, nodes: set[str]) -> None:
+def _pairs(value: Any, label: str, nodes: set[str]) -> None:
     if type(value) is not list:
-        raise SimError(f"{what} is a list of pairs of nodes, not {value!r}")
+        raise SimError(f"{label} must be a list of pairs of nodes, got {value!r}")
     for pair in value:
         if type(pair) is not list or len(pair) != 2:
-            raise SimError(f"{what} is a list of pairs of nodes, not of {pair!r}")
-        _groups([pair], what, nodes)
+            raise SimError(f"{label} must contain only pairs of nodes, got {pair!r}")
+        _groups([pair], label, nodes)
 
 
-def _durations(value: Any, what: str, _: set[str]) -> None:
+def _durations(value: Any, label: str, _: set[str]) -> None:
     if type(value) is not list:
-        raise SimError(f"{what} is a list of numbers of seconds, not {value!r}")
+        raise SimError(f"{label} must be a list of durations in seconds, got {value!r}")
     for each in value:
-        nanoseconds(each, what)
+        nanoseconds(each, label)
 
 
-def _rate(value: Any, _what: str, _: set[str]) -> None:
+def _rate(value: Any, _label: str, _: set[str]) -> None:
     drift_rate(value)
 
 
-def _value(value: Any, what: str, _: set[str]) -> None:
+def _value(value: Any, label: str, _: set[str]) -> None:
     try:
         normalise(value)
     except (TypeError, ValueError) as error:
-        raise SimError(f"{what} is plain data: {error}") from None
+        raise SimError(f"{label} must be plain data: {error}") from None
 
 
-def _table(value: Any, what: str, nodes: set[str]) -> None:
+def _table(value: Any, label: str, nodes: set[str]) -> None:
     if type(value) is not dict or not all(type(key) is str for key in value):
-        raise SimError(f"{what} is a table of texts, not {value!r}")
+        raise SimError(f"{label} must be a table with string keys, got {value!r}")
     for key in value:
-        _text(key, f"a key of {what}", nodes)
-    _value(value, what, nodes)
+        _string(key, f"a key of {label}", nodes)
+    _value(value, label, nodes)
 
 
 # Events, queries and tags.
 
 
-def _topic(value: Any, what: str, nodes: set[str]) -> None:
-    _text(value, what, nodes)
+def _topic(value: Any, label: str, nodes: set[str]) -> None:
+    _string(value, label, nodes)
     if not is_topic(value):
-        raise SimError(f"{what} is a topic: text of 1 to {MAX_TOPIC_BYTES} bytes, not {value!r}")
+        raise SimError(f"{label} must be a string of 1 to {MAX_TOPIC_BYTES} bytes, got {value!r}")
 
 
-def _payload(value: Any, what: str, nodes: set[str]) -> None:
-    _value(value, what, nodes)
-    # A query to some nodes carries their names beside its payload.
-    most = MAX_PAYLOAD // 2
-    if len(pack(normalise(value))) > most:
-        raise SimError(f"{what} has more than {most} bytes")
+def _payload(value: Any, label: str, nodes: set[str]) -> None:
+    _value(value, label, nodes)
+    # Reserve space for the node names that a filtered query carries with its payload.
+    max_bytes = MAX_PAYLOAD // 2
+    if len(pack(normalise(value))) > max_bytes:
+        raise SimError(f"{label} must be at most {max_bytes} bytes when encoded")
 
 
-def _timeout(value: Any, what: str, _: set[str]) -> None:
-    if not 1 <= nanoseconds(value, what) // MILLISECOND <= MAX_TIMEOUT:
-        raise SimError(f"{what} is 0.001 to {MAX_TIMEOUT // 1000} seconds, not {value!r}")
+def _timeout(value: Any, label: str, _: set[str]) -> None:
+    if not 1 <= nanoseconds(value, label) // MILLISECOND <= MAX_TIMEOUT:
+        raise SimError(f"{label} must be 0.001 to {MAX_TIMEOUT // 1000} seconds, got {value!r}")
 
 
-def _nodes(value: Any, what: str, nodes: set[str]) -> None:
+def _nodes(value: Any, label: str, nodes: set[str]) -> None:
     if type(value) is not list:
-        raise SimError(f"{what} is a list of nodes, not {value!r}")
-    _groups([value], what, nodes)
+        raise SimError(f"{label} must be a list of nodes, got {value!r}")
+    _groups([value], label, nodes)
 
 
-def _tags(value: Any, what: str, nodes: set[str]) -> None:
-    _table(value, what, nodes)
+def _tags(value: Any, label: str, nodes: set[str]) -> None:
+    _table(value, label, nodes)
     if not all(type(text) is str for text in value.values()):
-        raise SimError(f"{what} is a table of texts, not {value!r}")
+        raise SimError(f"{label} must be a table of strings, got {value!r}")
     try:
         encoded(value)
     except ValueError as error:
-        raise SimError(f"{what}: {error}") from None
+        raise SimError(f"{label}: {error}") from None
 
 
-def parts_of(record: type[Faults | Health]) -> dict[str, Any]:
-    """An argument for each field of this record, checked by the record itself."""
+def field_arguments(record: type[Faults | Health]) -> dict[str, Any]:
+    """Return an optional argument for each field of `record`, validated by its constructor."""
 
-    def part(name: str) -> Argument:
-        def check(value: Any, _what: str, _: set[str]) -> None:
+    def argument_for(name: str) -> Argument:
+        def check(value: Any, _label: str, _: set[str]) -> None:
             record(**{name: value})
 
         return Argument(check, required=False)
 
-    return {each.name: part(each.name) for each in fields(record)}
+    return {each.name: argument_for(each.name) for each in fields(record)}
 
 
 CHECKS: Mapping[str, Check] = {
     name: check
     for names, check in {
         "node a b to clone about accuser who": _node,
-        "nodes": _several,
+        "nodes": _two_or_more_nodes,
         "only": _nodes,
         "groups": _groups,
         "pairs": _pairs,
-        "name visitor snapshot path source target entry element key secret hostname zone": _text,
+        "name visitor snapshot path source target entry element key secret hostname zone": _string,
         "topic": _topic,
         "payload": _payload,
         "tags": _tags,
         "value": _value,
         "entries": _table,
-        "power lose_disk monotonic forwarded one_way decline exact regret": _flag,
-        "refuses majority diskless late expects_all": _flag,
+        "power lose_disk monotonic forwarded one_way decline exact regret": _boolean,
+        "refuses majority diskless late expects_all": _boolean,
         "seconds": _seconds,
         "flap think handover": duration,
         "arrives": _durations,
         "timeout per": _timeout,
         "rate": _rate,
-        "amount": _number(0),
-        "inbox records memory_limit": _number(1),
-        "relays": _number(0, MAX_RELAYS),
-        "times": _number(1, TIMES_MAX),
-        "size": _number(1, SIZE_MAX),
+        "amount": _integer_between(0),
+        "inbox records memory_limit": _integer_between(1),
+        "relays": _integer_between(0, MAX_RELAYS),
+        "times": _integer_between(1, MAX_EVENTS_PER_STEP),
+        "size": _integer_between(1, SIZE_MAX),
         "shape": _one_of(SHAPES, "shape"),
         "address": _one_of(("configured", "guessed", "dual", "translated"), "address"),
         "what": _one_of(LIES, "lie"),
@@ -228,7 +230,7 @@ CHECKS: Mapping[str, Check] = {
     }.items()
     for name in names.split()
 }
-"""The check of each argument, by its name."""
+"""The validator for each argument name."""
 
-WORDS = frozenset({_text, _topic, _tags, _payload})
-"""The checks of a user's own text, in which "n1" names no node."""
+WORDS = frozenset({_string, _topic, _tags, _payload})
+"""The validators of free-form text, in which a string such as "n1" does not refer to a node."""

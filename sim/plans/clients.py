@@ -17,13 +17,13 @@ from coterie.sim.simulation import Simulation
 from coterie.sim.value_paths import Place
 
 SIGNS = {"increment": 1, "decrement": -1, "transfer": 0}
-"""The sign with which a step adds its amount to a counter."""
+"""The sign with which each action adds its amount to a counter."""
 
 UNKNOWN_TTL = -1
 
 
 class Client:
-    """The client that performs one step. Create it immediately before the step."""
+    """Records a step's writes in the oracle. Create the client immediately before the step."""
 
     def __init__(self, sim: Simulation, step: Step) -> None:
         self._step = step
@@ -32,35 +32,37 @@ class Client:
         self._peer = host.process
         self._oracle.prepare(host)
         self._updates = self._peer.context().last(self._peer.store.replica)
-        self._before = {cell: self._read(cell) for cell in self._scope()}
+        self._before = {cell: self._read(cell) for cell in self._affected_cells()}
 
-    def done(self) -> None:
-        """Record the step, which has had an effect."""
+    def after_step(self) -> None:
+        """Record the step. Called only if the step had an effect."""
         step, replica = self._step, self._peer.store.replica
-        given = step.arguments
+        arguments = step.arguments
         if step.do == "expire":
-            if "seconds" in given:
-                self._oracle.expires(given["name"], nanoseconds(given["seconds"], ""), self._now)
+            if "seconds" in arguments:
+                self._oracle.expires(
+                    arguments["name"], nanoseconds(arguments["seconds"], ""), self._now
+                )
             return
         updates = replica, self._updates + 1, self._peer.context().last(replica)
         if updates[1] > updates[2]:
-            return  # the call changed nothing
+            return  # The call created no updates.
         syncing = is_syncing(self._peer.store)
         self._oracle.record(self._host, [*self._changes()], updates, self._now, is_syncing=syncing)
-        if SIGNS.get(step.do, 1) < 1 and (where := place(step.do, given)).kind == "bounded":
-            self._oracle.spent(self._host, where, given["amount"], self._now)
+        if SIGNS.get(step.do, 1) < 1 and (target := place(step.do, arguments)).kind == "bounded":
+            self._oracle.spent(self._host, target, arguments["amount"], self._now)
 
-    def _scope(self) -> Iterator[Cell]:
-        """Yield the cells that a step may change whose arguments do not name each cell."""
-        do, given, cells = self._step.do, self._step.arguments, self._oracle.histories
+    def _affected_cells(self) -> Iterator[Cell]:
+        """Yield the cells that the step may change, for actions that do not name each cell."""
+        do, arguments, cells = self._step.do, self._step.arguments, self._oracle.histories
         if do == "undelete":
             yield from cells
         elif do == "clear":
-            yield from (cell for cell in cells if cell.place == place(do, given))
-        elif do == "delete" and (outer := place(do, given)).kind == "ormap":
-            yield from (cell for cell in cells if outer.holds(cell.place, given["key"]))
+            yield from (cell for cell in cells if cell.place == place(do, arguments))
+        elif do == "delete" and (outer := place(do, arguments)).kind == "ormap":
+            yield from (cell for cell in cells if outer.holds(cell.place, arguments["key"]))
         elif do in ("drop", "erase"):
-            key, outer = given.get("key"), Place("ormap", given["name"])
+            key, outer = arguments.get("key"), Place("ormap", arguments["name"])
             for cell in cells:
                 is_entry = cell.key == key and not cell.place.path
                 if cell.place.name == outer.name and (
@@ -69,28 +71,29 @@ class Client:
                     yield cell
 
     def _changes(self) -> Iterator[Change]:
-        do, given = self._step.do, self._step.arguments
+        do, arguments = self._step.do, self._step.arguments
         if do == "undelete":
             yield from self._undeleted()
         elif do == "visit":
-            cell, ttl = Cell(Place("map", SESSIONS), given["visitor"]), given["seconds"]
+            cell, ttl = Cell(Place("map", SESSIONS), arguments["visitor"]), arguments["seconds"]
             yield Change(cell, Effect.WRITE, self._read(cell), nanoseconds(ttl, "seconds"))
         elif do == "move":
-            amount, accounts = given["amount"], (given["source"], given["target"])
+            amount, accounts = arguments["amount"], (arguments["source"], arguments["target"])
             for account, change in zip(accounts, (-amount, amount), strict=True):
                 yield Change(Cell(Place("counter", ACCOUNT + account)), Effect.ADD, change)
             for key, noted in (("in", amount), ("out", -amount)):
                 yield Change(Cell(Place("map", LEDGER), key), Effect.WRITE, noted)
-        elif do in ("clear", "drop", "erase") or given.get("type") == "ormap":
+        elif do in ("clear", "drop", "erase") or arguments.get("type") == "ormap":
             yield from self._removed()
         else:
-            yield from _simple_changes(do, place(do, given), given)
+            yield from _simple_changes(do, place(do, arguments), arguments)
 
     def _removed(self) -> Iterator[Change]:
         for cell, before in self._before.items():
             if cell.place.kind in ("gcounter", "bounded"):
                 self._oracle.histories[cell].exemption = "a counter without resets was dropped"
-            elif cell.place.kind != "map" or before is not ABSENT:  # tombstones stay
+            # An absent map entry is skipped, because removal leaves its tombstone in place.
+            elif cell.place.kind != "map" or before is not ABSENT:
                 yield Change(cell, Effect.REMOVE)
 
     def _undeleted(self) -> Iterator[Change]:
@@ -107,7 +110,7 @@ class Client:
                 yield Change(cell, Effect.WRITE, after[0] if kind == "mvregister" else after, ttl)
 
     def _read(self, cell: Cell) -> Any:
-        with suppress(CrdtError):  # a value of another type is there
+        with suppress(CrdtError):  # The value may exist with a different type.
             value = cell.place.open(self._peer)
             if cell.key is None:
                 return value.value
@@ -115,21 +118,23 @@ class Client:
         return ABSENT
 
 
-def _simple_changes(do: str, where: Place, given: Any) -> Iterator[Change]:
+def _simple_changes(do: str, target: Place, arguments: Any) -> Iterator[Change]:
     """Yield the changes of a step whose arguments name each cell."""
     match do:
         case "increment" | "decrement" | "transfer":
-            yield Change(Cell(where), Effect.ADD, SIGNS[do] * given["amount"])
+            yield Change(Cell(target), Effect.ADD, SIGNS[do] * arguments["amount"])
         case "reset" | "disable":
-            yield Change(Cell(where), Effect.REMOVE)
+            yield Change(Cell(target), Effect.REMOVE)
         case "enable" | "assign":
-            yield Change(Cell(where), Effect.WRITE, given.get("value", True))
+            yield Change(Cell(target), Effect.WRITE, arguments.get("value", True))
         case "add":
-            yield Change(Cell(where, given["element"]), Effect.WRITE, value=True)
+            yield Change(Cell(target, arguments["element"]), Effect.WRITE, value=True)
         case "discard" | "remove":
-            yield Change(Cell(where, given["element"]), Effect.REMOVE)
+            yield Change(Cell(target, arguments["element"]), Effect.REMOVE)
         case "put" | "delete":
-            yield Change(Cell(where, given["key"]), Effect.WRITE, given.get("value", ABSENT))
+            yield Change(
+                Cell(target, arguments["key"]), Effect.WRITE, arguments.get("value", ABSENT)
+            )
         case "update":
-            for key, value in given["entries"].items():
-                yield Change(Cell(where, key), Effect.WRITE, value)
+            for key, value in arguments["entries"].items():
+                yield Change(Cell(target, key), Effect.WRITE, value)

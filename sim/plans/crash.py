@@ -1,8 +1,8 @@
-"""An exception in coterie's own code is a failure of the run, like a broken promise.
+"""Reports an exception in coterie's own code as an invariant violation.
 
-Two crashes are the same failure when the same function raises the same type of exception. The name
-of the broken invariant says both, so a plan shrinks to the smallest one with this crash, and a
-saved plan names it.
+Two crashes count as the same failure if the same function raises the same exception type. The name
+of the violated invariant includes both, so shrinking finds the smallest plan with this particular
+crash, and a saved plan identifies the crash.
 """
 
 from __future__ import annotations
@@ -22,48 +22,51 @@ from coterie.sim.simulation import Simulation
 
 NO_CRASH = Invariant("no-crash", "nothing raises")
 
-OURS = "coterie."
-"""Functions of these modules name a crash: a library that raises was called by one of them. The
-prefix is not part of the name, so that plans that were saved without it still match."""
+PACKAGE_PREFIX = "coterie."
+"""Only functions in this package can name a crash, so a library error is attributed to its caller.
 
-DETAIL_MAX = 300
-"""Characters of an exception in a message: an exception may hold a whole state."""
+The prefix is removed from the name, so that plans saved without the prefix still match.
+"""
+
+MAX_DETAIL_CHARS = 300
+"""The maximum length of the exception text in a violation. The text may contain an entire state."""
 
 
 @contextmanager
-def nothing_raises(sim: Simulation) -> Iterator[None]:
-    """Raise an exception of the block as an `InvariantViolation`; a `SimError` stays as it is."""
+def exceptions_as_violations(sim: Simulation) -> Iterator[None]:
+    """Convert any exception in the block to an `InvariantViolation`, except for a `SimError`."""
     try:
         yield
     except SimError:
         raise
     except Exception as error:
-        raise _crash(sim, error) from error
+        raise _to_violation(sim, error) from error
 
 
-def _crash(sim: Simulation, error: Exception) -> InvariantViolation:
+def _to_violation(sim: Simulation, error: Exception) -> InvariantViolation:
     frames = [
         (frame, line)
         for frame, line in walk_tb(error.__traceback__)
-        if str(frame.f_globals.get("__name__")).startswith(OURS)
+        if str(frame.f_globals.get("__name__")).startswith(PACKAGE_PREFIX)
     ]
-    nodes = (name for frame, _ in frames for name in _nodes(frame))
+    nodes = (name for frame, _ in frames for name in _node_names(frame))
     last, line = frames[-1]
-    kind, module = type(error).__name__, last.f_globals["__name__"].removeprefix(OURS)
+    kind, module = type(error).__name__, last.f_globals["__name__"].removeprefix(PACKAGE_PREFIX)
     name = f"{NO_CRASH.name} ({kind} in {module}.{last.f_code.co_qualname})"
-    seen = shorten(f"{kind}: {error}", DETAIL_MAX, placeholder=" …")
+    summary = shorten(f"{kind}: {error}", MAX_DETAIL_CHARS, placeholder=" …")
     return sim._violation(
         Broken(
             Invariant(name, NO_CRASH.words),
-            next(nodes, "no node"),  # the outermost call belongs to the node whose event it was
+            # The outermost frame with a node belongs to the node that was handling the event.
+            next(nodes, "no node"),
             sim._world.queue.now,
-            f"{seen} ({module}, line {line})",
+            f"{summary} ({module}, line {line})",
         )
     )
 
 
-def _nodes(frame: FrameType) -> Iterator[str]:
-    """The nodes in the local variables of a function."""
+def _node_names(frame: FrameType) -> Iterator[str]:
+    """Yield the names of the nodes that the local variables of `frame` refer to."""
     for value in frame.f_locals.values():
         match value:
             case Host(name=name) | Handle(name=name) | Step(arguments={"node": str(name)}):

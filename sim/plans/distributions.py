@@ -1,4 +1,4 @@
-"""Random distributions that the random plans share."""
+"""Random distributions used to generate plans."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from random import Random
 
 
 def between(random: Random, low: float, high: float) -> float:
-    """Log-uniform: a value between 1 and 10 is as likely as one between 10 and 100."""
+    """Return a log-uniform value: the range 1 to 10 is as likely as the range 10 to 100."""
     return exp(random.uniform(log(low), log(high)))
 
 
 def chance(random: Random, low: float = 0.002, high: float = 0.3) -> float:
-    """A probability, log-uniform, with two digits."""
+    """Return a log-uniform probability, rounded to two significant digits."""
     return float(f"{between(random, low, high):.2g}")
 
 
 def amount(random: Random, low: int, high: int) -> int:
-    """A whole number, log-uniform, both ends included."""
+    """Return a log-uniform integer from `low` to `high`, inclusive."""
     return min(high, int(between(random, low, high + 1)))
 
 
 def moment(random: Random, first: float, last: float) -> float:
-    """A uniform time in seconds, rounded to the millisecond."""
+    """Return a uniformly distributed time in seconds, rounded to the millisecond."""
     return round(random.uniform(first, last), 3)

@@ -1,4 +1,4 @@
-"""The fates of single datagrams that a plan sets, in place of those that the network draws."""
+"""Lets a plan force the outcome of individual datagrams, overriding the random faults."""
 
 from __future__ import annotations
 
@@ -11,44 +11,49 @@ from coterie.sim.environment.network import Network
 from coterie.sim.simulation import Simulation
 
 
-class Fates:
-    """Wraps a network, and decides the fate of datagrams for which a plan set one."""
+class PacketOverrides:
+    """Wraps `Network.carry` and replaces the outcome of each datagram that has an override."""
 
     def __init__(self, network: Network) -> None:
         self._carry = network.carry
-        self._befell = network.befell
-        self._due: dict[Way, deque[tuple[int, ...]]] = {}
+        self._fault_counts = network.befell
+        self._pending: dict[Way, deque[tuple[int, ...]]] = {}
 
-    def lay_down(self, way: Way, arrives: tuple[int, ...]) -> None:
-        """Set the fate of the next datagram of this way that has none yet: it arrives once for each
-        of these delays in nanoseconds.
+    def add(self, direction: Way, delays: tuple[int, ...]) -> None:
+        """Override the next datagram in `direction` that has no override yet.
+
+        The datagram arrives once for each entry of `delays`, which are in nanoseconds.
         """
-        self._due.setdefault(way, deque()).append(arrives)
+        self._pending.setdefault(direction, deque()).append(delays)
 
     def carry(self, source: int, destination: int, datagram: bytes, now: int = 0) -> Sequence[Copy]:
-        """The copies that arrive of a datagram. The network draws its fate in any case, so that
-        other datagrams keep theirs; a cut stays a cut.
+        """Return the arrivals of a datagram, applying the next override if there is one.
+
+        The network still makes its random draw, so that later datagrams keep their outcomes. An
+        override cannot bypass a cut.
         """
-        cut = self._befell["cut"]
-        copies = self._carry(source, destination, datagram, now)
-        due = self._due.get((source, destination))
-        if not due:
-            return copies
-        fate = due.popleft()
-        if self._befell["cut"] > cut:
-            return copies
-        return tuple(Copy(delay, datagram) for delay in fate)
+        cut_count = self._fault_counts["cut"]
+        arrivals = self._carry(source, destination, datagram, now)
+        pending = self._pending.get((source, destination))
+        if not pending:
+            return arrivals
+        delays = pending.popleft()
+        if self._fault_counts["cut"] > cut_count:
+            return arrivals
+        return tuple(Copy(delay, datagram) for delay in delays)
 
 
-def lay_down(sim: Simulation, a: str, b: str, arrives: Sequence[float]) -> None:
-    """Set the fate of the next datagram from a to b: it arrives once for each of these delays in
-    seconds, and is lost when there are none.
+def override_next_datagram(sim: Simulation, a: str, b: str, arrives: Sequence[float]) -> None:
+    """Deliver the next datagram from `a` to `b` once per delay in `arrives`, given in seconds.
+
+    If `arrives` is empty, the datagram is lost.
     """
-    world = sim._world
-    world.calm = False
-    fates = getattr(world.network.carry, "__self__", None)
-    if not isinstance(fates, Fates):
-        fates = Fates(world.network)
-        setattr(world.network, "carry", fates.carry)  # noqa: B010  # this network alone
-    index = {host.name: host.index for host in world.hosts}
-    fates.lay_down((index[a], index[b]), tuple(nanoseconds(each, "arrives") for each in arrives))
+    driver = sim._world
+    driver.calm = False
+    overrides = getattr(driver.network.carry, "__self__", None)
+    if not isinstance(overrides, PacketOverrides):
+        overrides = PacketOverrides(driver.network)
+        # Patch only this instance, so that other simulations are unaffected.
+        setattr(driver.network, "carry", overrides.carry)  # noqa: B010
+    index = {host.name: host.index for host in driver.hosts}
+    overrides.add((index[a], index[b]), tuple(nanoseconds(each, "arrives") for each in arrives))

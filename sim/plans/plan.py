@@ -1,7 +1,8 @@
-"""A plan: a run as data, with its nodes, its faults, its steps and its seed.
+"""The plan, which describes a run as data: its nodes, faults, steps and seed.
 
-A plan can be written by hand (a scenario, in TOML), drawn from a seed (`swarm.py`), saved, replayed
-and made smaller (`shrink.py`). The version, the plan and its seed determine a run completely.
+A plan can be written by hand as a TOML scenario or generated from a seed (`sim/search/swarm.py`).
+Plans can be saved, replayed and minimized (`sim/search/shrink.py`). Together with the version of
+coterie, a plan fully determines a run.
 """
 
 from __future__ import annotations
@@ -16,80 +17,82 @@ from coterie.sim.environment.host import how_many
 from coterie.sim.environment.network import Faults
 from coterie.sim.errors import SimError
 from coterie.sim.plans.actions import ACTIONS, Action
-from coterie.sim.plans.thresholds import THRESHOLDS, checked
+from coterie.sim.plans.thresholds import THRESHOLDS, check_thresholds
 from coterie.sim.plans.timing_overrides import tuned
 
 VERSION = 1
-"""The version of the format. A plan of another version would be another run."""
+"""The version of the plan format. A plan with a different version would produce a different run."""
 
 
 class PlanError(SimError):
-    """A plan is impossible. Nothing was run."""
+    """A plan is invalid. Nothing was run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """An action (`actions.py`) with its arguments, and the virtual second at which it happens."""
+    """An action from `actions.py`, its arguments, and its virtual time in seconds."""
 
     at: float
     do: str
     arguments: Mapping[str, Any] = field(default_factory=dict)
 
     def action(self) -> Action:
-        """The action of its name."""
+        """Return the action that `do` names."""
         return ACTIONS[self.do]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """A whole run. `PlanError` when it is impossible."""
+    """The description of a complete run. The constructor raises `PlanError` if it is invalid."""
 
     nodes: int = 5
     seconds: float = 60.0
     seed: int = 0
     faults: Faults = field(default_factory=Faults)
-    """The faults of the network, everywhere, until a step sets others."""
+    """The network-wide faults. Steps can override these for individual links."""
     timing: Mapping[str, float] = field(default_factory=dict)
-    """The constants of `gossip.Timing` that differ from the usual (`timing_overrides.py`)."""
+    """Overrides for the fields of `gossip.Timing`. See `timing_overrides.py`."""
     thresholds: Mapping[str, float] = field(default_factory=dict)
-    """The size and time thresholds that are lower than usual (`thresholds.py`)."""
+    """Lowered size and time thresholds. See `thresholds.py`."""
     settle: float = 0.0
-    """Virtual seconds after `seconds` in which a healed core has to agree (`liveness.py`); 0:
-    none."""
+    """The virtual seconds after the end of the plan in which a healed core must converge.
+
+    Zero skips this check. See `liveness.py`.
+    """
     steps: tuple[Step, ...] = ()
 
     def __post_init__(self) -> None:
         if type(self.seed) is not int:
-            raise PlanError(f"seed is an integer, not {self.seed!r}")
+            raise PlanError(f"seed must be an integer, got {self.seed!r}")
         try:
             names = {f"n{index}" for index in range(how_many(self.nodes))}
             nanoseconds(self.seconds, "seconds")
             nanoseconds(self.settle, "settle")
             tuned(self.timing)
-            checked(self.thresholds)
+            check_thresholds(self.thresholds)
             for number, step in enumerate(self.steps, 1):
-                _check(number, step, names)
+                _check_step(number, step, names)
         except PlanError:
             raise
         except SimError as error:
             raise PlanError(str(error)) from None
 
     def in_order(self) -> list[Step]:
-        """The steps by time; those of one moment in the order of the plan."""
+        """Return the steps sorted by time. Simultaneous steps keep their order in the plan."""
         return sorted(self.steps, key=lambda step: step.at)
 
     def to_data(self) -> dict[str, Any]:
-        """Plain data, without the settings that have their default."""
-        usual = Plan()
+        """Return the plan as plain data, omitting settings that have their default values."""
+        defaults = Plan()
         data: dict[str, Any] = {"version": VERSION}
         for each in fields(self):
             value = getattr(self, each.name)
             value = dict(value) if isinstance(value, Mapping) else value
-            if each.name not in {"steps", "faults"} and value != getattr(usual, each.name):
+            if each.name not in {"steps", "faults"} and value != getattr(defaults, each.name):
                 data[each.name] = value
         faults = {
             name: value for name, value in asdict(self.faults).items()
-            if value != getattr(usual.faults, name)
+            if value != getattr(defaults.faults, name)
         }  # fmt: skip
         if faults:
             data["faults"] = faults
@@ -99,50 +102,51 @@ class Plan:
 
     @classmethod
     def from_data(cls, data: Any) -> Self:
-        """The plan from `to_data`, or one written by hand. `PlanError` for anything else."""
+        """Parse the output of `to_data` or a hand-written plan. Raise `PlanError` if invalid."""
         known = {each.name for each in fields(cls)} | {"version"}
-        table(data, "a plan", known)
+        check_table(data, "a plan", known)
         version = data.get("version", VERSION)
         if type(version) is not int or version != VERSION:
-            raise PlanError(f"a plan of version {version!r}: this is version {VERSION}")
-        given = {key: value for key, value in data.items() if key != "version"}
-        faults = given.get("faults", {})
-        table(faults, "faults", {each.name for each in fields(Faults)})
-        table(given.get("timing", {}), "timing", {each.name for each in fields(Timing)})
-        table(given.get("thresholds", {}), "thresholds", {*THRESHOLDS})
-        steps = given.get("steps", [])
+            raise PlanError(f"unsupported plan version {version!r}; expected version {VERSION}")
+        values = {key: value for key, value in data.items() if key != "version"}
+        faults = values.get("faults", {})
+        check_table(faults, "faults", {each.name for each in fields(Faults)})
+        check_table(values.get("timing", {}), "timing", {each.name for each in fields(Timing)})
+        check_table(values.get("thresholds", {}), "thresholds", {*THRESHOLDS})
+        steps = values.get("steps", [])
         if type(steps) is not list:
-            raise PlanError(f"steps is a list, not {steps!r}")
+            raise PlanError(f"steps must be a list, got {steps!r}")
         try:
-            given["faults"] = Faults(**faults)
+            values["faults"] = Faults(**faults)
         except SimError as error:
             raise PlanError(f"faults: {error}") from None
-        given["steps"] = tuple(_step(number, step) for number, step in enumerate(steps, 1))
-        return cls(**given)
+        values["steps"] = tuple(_parse_step(number, step) for number, step in enumerate(steps, 1))
+        return cls(**values)
 
 
-def table(data: Any, what: str, known: set[str]) -> None:
-    """`PlanError` unless `data` is a table with none but these keys."""
+def check_table(data: Any, label: str, known: set[str]) -> None:
+    """Raise `PlanError` unless `data` is a table whose keys are all in `known`."""
     if type(data) is not dict:
-        raise PlanError(f"{what} is a table, not {data!r}")
+        raise PlanError(f"{label} must be a table, got {data!r}")
     for key in data:
         if key not in known:
-            raise PlanError(f"{what}: unknown key {key!r}; known are {', '.join(sorted(known))}")
+            expected = ", ".join(sorted(known))
+            raise PlanError(f"{label}: unknown key {key!r}; expected one of {expected}")
 
 
-def _check(number: int, step: Step, nodes: set[str]) -> None:
-    """`PlanError`, with the number of the step, for an impossible one."""
-    where = f"step {number} (at {step.at}, {step.do})"
+def _check_step(number: int, step: Step, nodes: set[str]) -> None:
+    """Raise a `PlanError` that includes the step's `number` if `step` is invalid."""
+    location = f"step {number} (at {step.at}, {step.do})"
     try:
         nanoseconds(step.at, "at")
         if step.do not in ACTIONS:
-            raise SimError(f"there is no such action; there are {', '.join(ACTIONS)}")
+            raise SimError(f"unknown action; expected one of {', '.join(ACTIONS)}")
         step.action().check(step.arguments, nodes)
     except SimError as error:
-        raise PlanError(f"{where}: {error}") from None
+        raise PlanError(f"{location}: {error}") from None
 
 
-def _step(number: int, data: Any) -> Step:
+def _parse_step(number: int, data: Any) -> Step:
     if type(data) is not dict or "at" not in data or type(data.get("do")) is not str:
-        raise PlanError(f"step {number} says when (at) and what (do), and this does not: {data!r}")
+        raise PlanError(f"step {number} must have a time (at) and an action (do), got {data!r}")
     return Step(data["at"], data["do"], {k: v for k, v in data.items() if k not in {"at", "do"}})

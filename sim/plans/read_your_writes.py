@@ -1,7 +1,7 @@
-"""Read your writes: after each change, the value has to be what its type promises.
+"""The read-your-writes check: after a write, the local value must reflect that write.
 
-The check compares the values before and after a step, as a user reads them. It does not use the
-events of the replica, so it notices when the events themselves are wrong.
+The check compares the values that an application reads before and after a step. It does not rely on
+the replica's updates, so it also catches cases where the updates themselves are wrong.
 """
 
 from __future__ import annotations
@@ -15,57 +15,60 @@ from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
 from coterie.sim.value_paths import same
 
-Given = Mapping[str, Any]
-"""The arguments of a step."""
+StepArguments = Mapping[str, Any]
 
-AFTER: Mapping[str, Callable[[Any, Given], Any]] = {
-    "increment": lambda before, given: before + given["amount"],
-    "decrement": lambda before, given: before - given["amount"],
+EXPECTED_AFTER: Mapping[str, Callable[[Any, StepArguments], Any]] = {
+    "increment": lambda before, arguments: before + arguments["amount"],
+    "decrement": lambda before, arguments: before - arguments["amount"],
     "reset": lambda *_: 0,
-    "transfer": lambda before, given: before - (given["to"] != given["node"]) * given["amount"],
+    "transfer": lambda before, arguments: (
+        before - (arguments["to"] != arguments["node"]) * arguments["amount"]
+    ),
     "enable": lambda *_: True,
     "disable": lambda *_: False,
-    "assign": lambda _, given: (
-        [given["value"]] if given.get("type") == MVRegister.NAME else given["value"]
+    "assign": lambda _, arguments: (
+        [arguments["value"]] if arguments.get("type") == MVRegister.NAME else arguments["value"]
     ),
-    "add": lambda before, given: before | {given["element"]},
-    "discard": lambda before, given: before - {given["element"]},
-    "remove": lambda before, given: before - {given["element"]},
+    "add": lambda before, arguments: before | {arguments["element"]},
+    "discard": lambda before, arguments: before - {arguments["element"]},
+    "remove": lambda before, arguments: before - {arguments["element"]},
     "clear": lambda *_: frozenset(),
-    "put": lambda before, given: before | {given["key"]: given["value"]},
-    "update": lambda before, given: before | given["entries"],
-    "delete": lambda before, given: {k: v for k, v in before.items() if k != given["key"]},
+    "put": lambda before, arguments: before | {arguments["key"]: arguments["value"]},
+    "update": lambda before, arguments: before | arguments["entries"],
+    "delete": lambda before, arguments: {k: v for k, v in before.items() if k != arguments["key"]},
 }
-"""The value after a change, from the value before it, as if there were one user."""
+"""A sequential model of each write action, which computes the new value from the old value."""
 
 
-class User:
-    """The user of a step, who reads the value before it and after it."""
+class OwnWriteCheck:
+    """Reads a value before and after a step, and checks the difference."""
 
     def __init__(self, sim: Simulation, step: Step) -> None:
-        """To be made just before the step is performed."""
+        """Read the value. Call this immediately before performing the step."""
         self._step = step
-        self._place = place(step.do, step.arguments)
-        self._watch, self._now = sim._world.watch, sim._world.queue.now
+        self._target = place(step.do, step.arguments)
+        self._checkers, self._now = sim._world.watch, sim._world.queue.now
         self._host = sim._hosts[step.arguments["node"]]
         self._node = sim[self._host.name]
-        self._before = self._seen() if self._node.running else None
+        self._before = self._read() if self._node.running else None
 
-    def done(self) -> None:
-        """The step was performed: its change has to be visible."""
-        do, given = self._step.do, self._step.arguments
-        self._watch.report.checked("own-write")
-        expected, found = AFTER[do](self._before, given), self._seen()
+    def after_step(self) -> None:
+        """Check that the step's write is visible."""
+        do, arguments = self._step.do, self._step.arguments
+        self._checkers.report.checked("own-write")
+        expected, found = EXPECTED_AFTER[do](self._before, arguments), self._read()
         if not same(found, expected):
-            detail = f"after {do} of {dict(given)}: {found!r:.200}, not {expected!r:.200}"
-            self._watch.promised(self._host.name, self._now, detail)
+            detail = f"after {do} of {dict(arguments)}: got {found!r:.200}, not {expected!r:.200}"
+            self._checkers.promised(self._host.name, self._now, detail)
 
-    def _seen(self) -> Any:
-        """The value at the node. Of a bounded counter these are the rights: the value may include
-        decrements of other members whose increments have not arrived yet.
+    def _read(self) -> Any:
+        """Return the value at the node, or the node's rights for a bounded counter.
+
+        The value of a bounded counter may include remote decrements whose increments have not
+        arrived yet.
         """
         try:
-            value = self._place.open(self._node)
+            value = self._target.open(self._node)
         except CrdtError:
-            return None  # another type is there, so the step will have no effect
-        return value.rights if self._place.kind == BoundedCounter.NAME else value.value
+            return None  # The value has a different type, so the step will have no effect.
+        return value.rights if self._target.kind == BoundedCounter.NAME else value.value

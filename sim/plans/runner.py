@@ -1,4 +1,4 @@
-"""Plays a plan."""
+"""Executes a plan."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from time import perf_counter
 
 from coterie.sim.errors import InvariantViolation
 from coterie.sim.plans.clients import Client
-from coterie.sim.plans.crash import nothing_raises
+from coterie.sim.plans.crash import exceptions_as_violations
 from coterie.sim.plans.liveness import settle
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.read_your_writes import User
-from coterie.sim.plans.thresholds import lowered
+from coterie.sim.plans.read_your_writes import OwnWriteCheck
+from coterie.sim.plans.thresholds import lowered_thresholds
 from coterie.sim.plans.timing_overrides import tuned
 from coterie.sim.simulation import Simulation
 
 SLICE_SECONDS = 0.1
-"""Virtual seconds between two looks at the progress. Splitting a run changes nothing in it."""
+"""The virtual time between progress checks. Slicing a run does not affect its outcome."""
 
 Progress = Callable[[float], None]
-"""Called with the virtual time, now and then."""
+"""Called periodically with the current virtual time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,14 +31,13 @@ class Outcome:
 
     plan: Plan
     simulation: Simulation
-    """The simulation at its end, to be read or continued."""
+    """The final state of the simulation, which can be inspected or continued."""
     violations: tuple[InvariantViolation, ...]
     marks: Mapping[str, int]
-    """How often each action had an effect, and how often it had none."""
+    """How often each action had an effect, and how often it was skipped."""
     wall_seconds: float
     core: Sequence[str] = ()
-    """The nodes that were healed at the end, and agreed; empty without `settle`, and after a
-    failure."""
+    """The nodes that were healed at the end and converged. Empty without `settle` or on failure."""
 
     @property
     def trace_hash(self) -> str:
@@ -55,13 +54,17 @@ def play(
     begin: Callable[[Simulation], object] | None = None,
     to_end: bool = False,
 ) -> Outcome:
-    """Run a plan to its end, to the first broken invariant (unless `to_end`), or to an exception,
-    which counts as one. With `keep`, every event is kept in the simulation's `log`.
+    """Run `plan` until it ends or an invariant is violated. An exception counts as a violation.
 
-    `before` is called before any node starts, `begin` when all have started. Both may put more into
-    the event queue.
+    Args:
+        plan: The plan to run.
+        progress: Called periodically with the current virtual time.
+        keep: Retain every event in the simulation's `log`.
+        before: Called before any node starts. May schedule additional events.
+        begin: Called after the nodes have started. May schedule additional events.
+        to_end: Continue to the end of the plan after a violation.
     """
-    began = perf_counter()
+    started_at = perf_counter()
     sim = Simulation(
         plan.nodes, plan.seed, plan.faults, keep=keep, timing=tuned(plan.timing), boot=False
     )
@@ -70,7 +73,7 @@ def play(
     marks: Counter[str] = Counter()
     core: Sequence[str] = ()
     try:
-        with lowered(plan.thresholds), nothing_raises(sim):
+        with lowered_thresholds(plan.thresholds), exceptions_as_violations(sim):
             _start(sim, plan, marks)
             if begin is not None:
                 begin(sim)
@@ -78,12 +81,13 @@ def play(
             violations = sim.violations()
     except InvariantViolation as violation:
         violations = [violation]
-    return Outcome(plan, sim, tuple(violations), marks, perf_counter() - began, core)
+    return Outcome(plan, sim, tuple(violations), marks, perf_counter() - started_at, core)
 
 
 def _start(sim: Simulation, plan: Plan, marks: Counter[str]) -> None:
-    """Start every node, and put every step into the event queue. A `fate` or a `configure` at 0 s
-    is performed first, because it concerns the start.
+    """Start the nodes and schedule the steps.
+
+    `fate` and `configure` steps at time 0 run first, because they affect how the nodes start.
     """
     steps = plan.in_order()
     early = [step for step in steps if step.do in ("fate", "configure") and not step.at]
@@ -103,9 +107,9 @@ def _run(
     *,
     to_end: bool,
 ) -> Sequence[str]:
-    """Let time pass until the plan ends; `InvariantViolation` for the first broken invariant."""
-    while (left := round(plan.seconds - sim.now, 9)) > 0:
-        sim.run(min(SLICE_SECONDS, left))
+    """Run to the end of the plan and return the core. Raise the first `InvariantViolation`."""
+    while (remaining := round(plan.seconds - sim.now, 9)) > 0:
+        sim.run(min(SLICE_SECONDS, remaining))
         if sim.found() and not to_end:
             raise sim.found()[0]
         if progress is not None:
@@ -119,15 +123,15 @@ def _run(
 
 
 def perform(step: Step, marks: Counter[str], until: float, sim: Simulation) -> None:
-    """Perform a step, unless the plan is over, and check that a user reads its change."""
+    """Perform `step` unless the plan has ended, and pass its writes to the checkers."""
     if sim.now > until:
         return
     action = step.action()
-    user = User(sim, step) if action.data else None
+    checker = OwnWriteCheck(sim, step) if action.data else None
     is_client = (action.data or action.batch) and sim[step.arguments["node"]].running
     client = Client(sim, step) if is_client else None
-    effective = action.perform(sim, **step.arguments)
-    for observer in (client, user):
-        if effective and observer is not None:
-            observer.done()
-    marks[step.do if effective else f"{step.do} (nothing to do)"] += 1
+    had_effect = action.perform(sim, **step.arguments)
+    for observer in (client, checker):
+        if had_effect and observer is not None:
+            observer.after_step()
+    marks[step.do if had_effect else f"{step.do} (nothing to do)"] += 1

@@ -1,8 +1,8 @@
-"""Saved plans: a run in a file, with its failure.
+"""Reads and writes plan files.
 
-A file is a plan, in JSON or TOML. Its table `found` may name the invariant that the plan broke, the
-canary, and the hash of that run. `tests/seeds/` holds the smallest plan of each bug that was found,
-and a test plays all of them.
+A file contains a plan in JSON or TOML. The optional `found` table records the violated invariant,
+the canary and the trace hash of the failing run. `tests/seeds/` has the minimized plan for each bug
+found so far, and a test runs all of those plans.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from pathlib import Path
 from typing import Any
 
 from coterie.sim.errors import SimError
-from coterie.sim.plans.plan import Plan, PlanError, table
+from coterie.sim.plans.plan import Plan, PlanError, check_table
 
 FOLDER = Path("tests/seeds")
-"""The folder of the plans that `coterie sim shrink` saves, below the current one."""
+"""The directory in which `coterie sim shrink` saves plans, relative to the working directory."""
 
-FILE_BYTES_MAX = 16 * 1024 * 1024
-"""The most bytes of a plan that is read: a larger file was named by mistake."""
+MAX_FILE_BYTES = 16 * 1024 * 1024
+"""The maximum size of a plan file. A larger file was almost certainly given by mistake."""
 
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """A plan, and what is known of its run; "" for the rest."""
+    """A plan and the recorded result of its run. Unknown fields are empty strings."""
 
     plan: Plan
     invariant: str = ""
-    """The name of the invariant that it broke."""
+    """The name of the invariant that the run violated."""
     trace_hash: str = ""
-    """The hash of that run."""
+    """The trace hash of the run."""
     canary: str = ""
-    """The planted defect."""
+    """The name of the deliberate bug that was active during the run."""
 
     def to_data(self) -> dict[str, Any]:
-        """Plain data: the plan's, and the table `found`."""
+        """Return the plan and the `found` table as plain data."""
         found = {
             name: value
             for name in ("invariant", "trace_hash", "canary")
@@ -49,18 +49,18 @@ class Saved:
 
     @classmethod
     def from_data(cls, data: Any) -> Saved:
-        """The saved plan from `to_data`, or a bare plan. `PlanError` for anything else."""
+        """Parse the output of `to_data` or a bare plan. Raise `PlanError` if invalid."""
         if type(data) is not dict:
-            raise PlanError(f"a plan is a table, not {data!r}")
+            raise PlanError(f"a plan must be a table, got {data!r}")
         found = data.get("found", {})
-        table(found, "found", {"invariant", "trace_hash", "canary"})
+        check_table(found, "found", {"invariant", "trace_hash", "canary"})
         if not all(type(value) is str for value in found.values()):
-            raise PlanError(f"found holds text, not {found!r}")
+            raise PlanError(f"found must contain only strings, got {found!r}")
         plan = Plan.from_data({key: value for key, value in data.items() if key != "found"})
         return cls(plan, **found)
 
     def save(self, path: Path) -> None:
-        """Write it to a file, for `load`: TOML when its name says so, JSON otherwise."""
+        """Write the plan to `path`, as TOML if the suffix is `.toml` and as JSON otherwise."""
         data = self.to_data()
         text = toml(data) if is_toml(path) else json.dumps(data, indent=1) + "\n"
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -68,58 +68,66 @@ class Saved:
 
 
 def is_toml(path: Path) -> bool:
-    """Whether the name of a file says that it holds TOML."""
+    """Return whether `path` has the suffix `.toml`, ignoring case."""
     return path.suffix.lower() == ".toml"
 
 
 def load(path: Path) -> Saved:
-    """The plan in a file. `PlanError`, with the name of the file, when it holds none."""
+    """Read a plan file. Raise a `PlanError` that names the file if it is unreadable or invalid."""
     try:
-        with path.open("rb") as file:  # a device has no size, and no end
-            content = file.read(FILE_BYTES_MAX + 1)
-        if len(content) > FILE_BYTES_MAX:
-            raise SimError(f"larger than {FILE_BYTES_MAX} bytes: this is not a plan")
-        text = content.decode(json.detect_encoding(content))  # editors save more than UTF-8
+        # Limit the read instead of checking the size, because a device has no size and may never
+        # end.
+        with path.open("rb") as file:
+            content = file.read(MAX_FILE_BYTES + 1)
+        if len(content) > MAX_FILE_BYTES:
+            raise SimError(f"larger than {MAX_FILE_BYTES} bytes, the maximum for a plan")
+        # Some editors save files as UTF-16 or with a byte order mark.
+        text = content.decode(json.detect_encoding(content))
         if not text.strip():
             raise SimError("is empty")
         data = tomllib.loads(text) if is_toml(path) else json.loads(text)
         if data == {}:
-            raise SimError("says nothing of a run: a plan has nodes, seconds, steps, …")
+            raise SimError("has no settings; expected keys such as nodes, seconds and steps")
         return Saved.from_data(data)
     except OSError as error:
         raise PlanError(f"{path}: cannot be read ({error.strerror or error})") from None
     except SimError as error:
         raise PlanError(f"{path}: {error}") from None
-    except (ValueError, RecursionError) as error:  # not text, no such format, too many digits
-        raise PlanError(f"{path}: neither JSON nor (as .toml) TOML: {error}") from None
+    # This covers a bad encoding, a syntax error, deep nesting and an integer with too many digits.
+    except (ValueError, RecursionError) as error:
+        raise PlanError(f"{path}: invalid JSON (or TOML, for a .toml file): {error}") from None
 
 
-# Text.
+# TOML output.
 
 
 def toml(data: Mapping[str, Any]) -> str:
-    """Plain data as TOML: a line for each key, and one for each step."""
+    """Format plain data as TOML, with one line per key and one line per step."""
     lines = []
     for key, value in data.items():
         if type(value) is list and value and type(value[0]) is dict:
-            lines += [f"{_key(key)} = [", *(f"  {_value(entry)}," for entry in value), "]"]
+            lines += [
+                f"{_toml_key(key)} = [",
+                *(f"  {_toml_value(entry)}," for entry in value),
+                "]",
+            ]
         else:
-            lines.append(f"{_key(key)} = {_value(value)}")
+            lines.append(f"{_toml_key(key)} = {_toml_value(value)}")
     return "\n".join(lines) + "\n"
 
 
-def _key(key: str) -> str:
-    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _text(key)
+def _toml_key(key: str) -> str:
+    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _toml_string(key)
 
 
-def _value(value: Any) -> str:
+def _toml_value(value: Any) -> str:
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{_key(k)} = {_value(v)}" for k, v in value.items()) + "}"
+        return "{" + ", ".join(f"{_toml_key(k)} = {_toml_value(v)}" for k, v in value.items()) + "}"
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_value, value)) + "]"
-    return _text(value) if isinstance(value, str) else json.dumps(value)
+        return "[" + ", ".join(map(_toml_value, value)) + "]"
+    return _toml_string(value) if isinstance(value, str) else json.dumps(value)
 
 
-def _text(text: str) -> str:
-    """A TOML string: that of JSON, with the one control character escaped that JSON leaves."""
+def _toml_string(text: str) -> str:
+    """Return a TOML string literal. This is the JSON literal, except that DEL must be escaped."""
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")

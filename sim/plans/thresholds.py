@@ -1,8 +1,8 @@
 """The size and time thresholds that a plan can lower.
 
-Much of the protocol runs only above a threshold: with more than a thousand keys, or after ten
-minutes. A random plan has a hundred keys and lasts a minute, so it lowers the thresholds instead.
-They are module constants rather than settings, and are replaced while the plan runs.
+Much of the protocol code runs only above a threshold, such as a thousand keys or ten minutes. A
+random plan has about a hundred keys and lasts a minute, so it lowers the thresholds to reach that
+code. The thresholds are module constants rather than settings, and are patched while the plan runs.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from coterie.sim.errors import SimError
 
 
 class Threshold(NamedTuple):
-    """A constant of the protocol, and the range from which random plans draw it."""
+    """A protocol constant, and the range of values that random plans use for it."""
 
     constants: str
-    """Every place that defines or imports the constant, as `module.NAME`, separated by spaces."""
+    """Every `module.NAME` that defines or imports the constant, separated by spaces."""
     low: int | float
     """The minimum. A float makes the threshold a duration in seconds."""
     high: int | float
@@ -102,7 +102,7 @@ THRESHOLDS = {**REPLICATION_THRESHOLDS, **OTHER_THRESHOLDS}
 """All thresholds by their names in plans."""
 
 
-def checked(overrides: Mapping[str, Any]) -> dict[str, int]:
+def check_thresholds(overrides: Mapping[str, Any]) -> dict[str, int]:
     """Return the thresholds in the units of their constants.
 
     Raises:
@@ -111,25 +111,28 @@ def checked(overrides: Mapping[str, Any]) -> dict[str, int]:
     values = {}
     for name, value in overrides.items():
         if name not in THRESHOLDS:
-            raise SimError(f"thresholds: unknown name {name!r}; known are {', '.join(THRESHOLDS)}")
+            known = ", ".join(THRESHOLDS)
+            raise SimError(f"thresholds: unknown name {name!r}; expected one of {known}")
         low = THRESHOLDS[name].low
         if type(value) not in (int, type(low)) or not value >= low:
-            raise SimError(f"thresholds: {name} must be a number from {low}, not {value!r}")
+            raise SimError(f"thresholds: {name} must be a number of at least {low}, got {value!r}")
         values[name] = nanoseconds(value, f"thresholds: {name}") if type(low) is float else value
     return values
 
 
 _LOCK = RLock()
-"""The constants belong to the process, so the threads of a Dask worker play one plan at a time."""
+"""The constants are global to the process, so the threads of a Dask worker run one plan at a
+time.
+"""
 
 
 @contextmanager
-def lowered(overrides: Mapping[str, Any]) -> Iterator[None]:
-    """Replace the constants of these thresholds while the block runs."""
+def lowered_thresholds(overrides: Mapping[str, Any]) -> Iterator[None]:
+    """Patch the constants named in `overrides` for the duration of the block."""
     with _LOCK, ExitStack() as patches:
-        for name, value in checked(overrides).items():
-            for place in THRESHOLDS[name].constants.split():
-                module, _, constant = place.rpartition(".")
+        for name, value in check_thresholds(overrides).items():
+            for path in THRESHOLDS[name].constants.split():
+                module, _, constant = path.rpartition(".")
                 patches.enter_context(
                     patch.object(import_module(f"coterie.{module}"), constant, value)
                 )

@@ -1,7 +1,8 @@
-"""The constants of `gossip.Timing` that a plan changes.
+"""Applies a plan's overrides to `gossip.Timing`.
 
-Runs with one value of a constant hide what depends on it, so random plans change some. A plan names
-the constants that it changes, times in seconds; the others are those of one site (`Timing.lan()`).
+Testing with a single value of a setting hides bugs that depend on the value, so random plans vary
+some settings. A plan lists only the settings that it changes, with durations in seconds. The
+remaining settings come from `Timing.lan()`.
 """
 
 from __future__ import annotations
@@ -14,37 +15,37 @@ from coterie.gossip import Timing
 from coterie.sim.environment.event_queue import finite, nanoseconds
 from coterie.sim.errors import SimError
 
-COUNTS = frozenset(
+POSITIVE_COUNTS = frozenset(
     "indirect_probes gossip_fanout retransmit_mult health_max confirmations verdicts "
     "horizon_events".split()
 )
-"""The constants that count something, from 1."""
+"""The settings that are positive integers."""
 
-COUNTS_FROM_ZERO = frozenset({"witnesses", "refusals"})
-"""The constants that count something, where 0 turns it off."""
+NON_NEGATIVE_COUNTS = frozenset({"witnesses", "refusals"})
+"""The integer settings for which zero disables the feature."""
 
 FACTORS = frozenset({"suspicion_mult", "suspicion_factor"})
-"""The constants that are factors; the others are times."""
+"""The settings that are multipliers. All remaining numeric settings are durations."""
 
 
 def tuned(overrides: Mapping[str, Any]) -> Timing:
-    """The timing with these constants set; `SimError` for an impossible value."""
+    """Return `Timing.lan()` with `overrides` applied. Raise `SimError` for an invalid override."""
     known = [field.name for field in fields(Timing)]
     changes: dict[str, Any] = {}
     for name, value in overrides.items():
         if name not in known:
-            raise SimError(f"timing: unknown constant {name!r}; known are {', '.join(known)}")
+            raise SimError(f"timing: unknown setting {name!r}; expected one of {', '.join(known)}")
         if name == "coordinated":
             if type(value) is not bool:
-                raise SimError(f"timing: {name} is true or false, not {value!r}")
+                raise SimError(f"timing: {name} must be true or false, got {value!r}")
             changes[name] = value
-        elif name in COUNTS or name in COUNTS_FROM_ZERO:
+        elif name in POSITIVE_COUNTS or name in NON_NEGATIVE_COUNTS:
             if type(value) is not int:
-                least = 0 if name in COUNTS_FROM_ZERO else 1
-                raise SimError(f"timing: {name} is a number from {least}, not {value!r}")
+                minimum = 0 if name in NON_NEGATIVE_COUNTS else 1
+                raise SimError(f"timing: {name} must be an integer >= {minimum}, got {value!r}")
             changes[name] = value
         elif name in FACTORS:
-            changes[name] = finite(value, f"timing: {name} is a number")
+            changes[name] = finite(value, f"timing: {name} must be a number")
         else:
             changes[name] = nanoseconds(value, f"timing: {name}")
     try:

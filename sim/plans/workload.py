@@ -1,4 +1,8 @@
-"""The workload of users: small changes to every type of data, events, queries and tags."""
+"""Random application workloads: writes to every data type, user events, queries and tags.
+
+The order of the random draws determines which plan a seed generates, so it must not change by
+accident.
+"""
 
 from __future__ import annotations
 
@@ -12,133 +16,149 @@ from coterie.sim.plans.actions import ACTIONS, CHANGES
 from coterie.sim.plans.distributions import amount, between
 from coterie.sim.simulation import Simulation
 
-RATE = 10.0
-"""Changes per virtual second in the whole cluster, on average. Few enough for the cluster to be
-quiet between them, and many enough for most to meet a fault."""
+WRITES_PER_SECOND = 10.0
+"""The mean write rate of the whole cluster, in virtual time.
+
+The rate is low enough for the cluster to go quiet between writes, but high enough that writes
+regularly coincide with faults.
+"""
 
 KEYS = 20
-"""Different elements and keys: few, so that changes concern the same ones."""
+"""The number of distinct elements and keys. Kept small so that writes conflict."""
 
-Change = tuple[str, dict[str, Any]]
-"""An action and its arguments."""
+Operation = tuple[str, dict[str, Any]]
+"""The name of an action, and its arguments."""
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
-    """The changes of the values of one type."""
+class TypeWorkload:
+    """The value names and write actions for one replicated type."""
 
     names: Sequence[str]
-    more: Sequence[str]
-    """The changes that add something, each as often as it is listed."""
-    less: Sequence[str]
-    """The changes that remove something, each as often as it is listed."""
+    additions: Sequence[str]
+    """The actions that add data. Repeating an action increases its weight."""
+    removals: Sequence[str]
+    """The actions that remove data. Repeating an action increases its weight."""
 
 
-WORK: Mapping[str, Work] = {
-    "counter": Work(["visitors", "downloads"], ["increment"], ["decrement"] * 5 + ["reset"]),
-    "gcounter": Work(["odometer"], ["increment"], ["increment"]),
-    "bounded": Work(["tickets"], ["increment"] * 2 + ["transfer"], ["decrement"]),
-    "flag": Work(["maintenance", "read-only"], ["enable"], ["disable"]),
-    "register": Work(["headline"], ["assign"], ["assign"]),
-    "mvregister": Work(["opening hours"], ["assign"], ["assign"]),
-    "set": Work(["shopping"], ["add"], ["discard"] * 6 + ["remove"] * 3 + ["clear"]),
-    "map": Work(["settings"], ["put"] * 5 + ["update"], ["delete"]),
-    "ormap": Work(["catalogue"], [], ["delete"]),
+WORK: Mapping[str, TypeWorkload] = {
+    "counter": TypeWorkload(
+        ["visitors", "downloads"], ["increment"], ["decrement"] * 5 + ["reset"]
+    ),
+    "gcounter": TypeWorkload(["odometer"], ["increment"], ["increment"]),
+    "bounded": TypeWorkload(["tickets"], ["increment"] * 2 + ["transfer"], ["decrement"]),
+    "flag": TypeWorkload(["maintenance", "read-only"], ["enable"], ["disable"]),
+    "register": TypeWorkload(["headline"], ["assign"], ["assign"]),
+    "mvregister": TypeWorkload(["opening hours"], ["assign"], ["assign"]),
+    "set": TypeWorkload(["shopping"], ["add"], ["discard"] * 6 + ["remove"] * 3 + ["clear"]),
+    "map": TypeWorkload(["settings"], ["put"] * 5 + ["update"], ["delete"]),
+    "ormap": TypeWorkload(["catalogue"], [], ["delete"]),
 }
-"""The workload of each type. For an `ormap`, `more` is a change of one of the values in it."""
+"""The workload for each type. For an `ormap`, an addition is a write to a nested value."""
 
-INSIDE = ("counter", "flag", "register", "mvregister", "set")
-"""The types of the values in an `ormap`."""
+NESTED_TYPES = ("counter", "flag", "register", "mvregister", "set")
+"""The types that the workload nests in an `ormap`."""
 
-DRAWN: Mapping[str, Callable[[Random, int, Sequence[str]], Any]] = {
+ARGUMENT_GENERATORS: Mapping[str, Callable[[Random, int, Sequence[str]], Any]] = {
     "amount": lambda random, *_: random.randint(1, 9),
     "to": lambda random, _, nodes: random.choice(nodes),
     "element": lambda _, key, __: f"marmalade-{key}",
     "key": lambda _, key, __: f"cardamom-{key}",
-    "value": lambda random, *_: plain(random),
+    "value": lambda random, *_: draw_value(random),
     "entries": lambda random, key, _: {
-        f"cardamom-{each}": plain(random) for each in range(key, key + 3)
+        f"cardamom-{each}": draw_value(random) for each in range(key, key + 3)
     },
 }
-"""How each argument is drawn, for one of the `KEYS`."""
+"""The generator of each argument, called with (random stream, key number, node names)."""
 
 
-def plain(random: Random) -> Any:
-    """A value of plain data: a number, and sometimes nested data."""
+def draw_value(random: Random) -> Any:
+    """Return a random value, which is usually a number and sometimes nested data."""
     number = random.randrange(1000)
     return number if random.random() < 0.8 else {"cinnamon": [number, {"saffron": True}]}
 
 
-def change(random: Random, kind: str, key: int, nodes: Sequence[str], *, more: bool) -> Change:
-    """One change of a value of this type, by the user of one of the nodes, at one of the `KEYS`."""
+def change(random: Random, kind: str, key: int, nodes: Sequence[str], *, more: bool) -> Operation:
+    """Return a write to a value of type `kind` at a random node.
+
+    `key` is a number below `KEYS`. `more` selects an addition rather than a removal.
+    """
     names = WORK[kind].names
-    given: dict[str, Any] = {"node": random.choice(nodes), "name": names[key % len(names)]}
+    arguments: dict[str, Any] = {"node": random.choice(nodes), "name": names[key % len(names)]}
     if kind == "ormap" and more:
-        kind, more = random.choice(INSIDE), random.random() < 0.6
-        given["path"] = "/".join(way(random, key, kind))
+        kind, more = random.choice(NESTED_TYPES), random.random() < 0.6
+        arguments["path"] = "/".join(draw_path(random, key, kind))
     elif kind == "ormap":
-        path = way(random, key, random.choice(INSIDE))
-        *around, last = path[: random.randint(1, len(path))]
-        given |= {"type": kind, "key": last} | ({"path": "/".join(around)} if around else {})
-        return "delete", given
-    do = random.choice(WORK[kind].more if more else WORK[kind].less)
-    kinds, takes = CHANGES[do]
+        path = draw_path(random, key, random.choice(NESTED_TYPES))
+        *parents, last = path[: random.randint(1, len(path))]
+        arguments |= {"type": kind, "key": last} | ({"path": "/".join(parents)} if parents else {})
+        return "delete", arguments
+    do = random.choice(WORK[kind].additions if more else WORK[kind].removals)
+    kinds, parameters = CHANGES[do]
     if kind != kinds.split()[0]:
-        given["type"] = kind
-    return do, given | {name: DRAWN[name](random, key, nodes) for name in takes.split()}
+        arguments["type"] = kind
+    return do, arguments | {
+        name: ARGUMENT_GENERATORS[name](random, key, nodes) for name in parameters.split()
+    }
 
 
 # Events, queries and tags.
 
 TOPICS = ("weather", "auction", "football")
 
-TALK: Mapping[str, float] = {"broadcast": 6.0, "query": 2.0, "set_tags": 1.0}
-"""The actions among these, and their weights."""
+MESSAGING_WEIGHTS: Mapping[str, float] = {"broadcast": 6.0, "query": 2.0, "set_tags": 1.0}
 
 
-def saying(random: Random, nodes: Sequence[str]) -> Change:
-    """One event or query of the user of one of the nodes, or new tags of that node."""
-    do, node = random.choices([*TALK], [*TALK.values()])[0], random.choice(nodes)
+def saying(random: Random, nodes: Sequence[str]) -> Operation:
+    """Return a broadcast, a query or a tag change at a random node."""
+    do, node = (
+        random.choices([*MESSAGING_WEIGHTS], [*MESSAGING_WEIGHTS.values()])[0],
+        random.choice(nodes),
+    )
     if do == "set_tags":
         names = random.sample(["rack", "zone", "colour"], random.randint(0, 3))
-        size = random.choice([60, 60, 1300])  # the longest do not fit into a claim
+        # The largest tags do not fit inline in a claim.
+        size = random.choice([60, 60, 1300])
         return do, {"node": node, "tags": {name: words(random, size) for name in names}}
-    given: dict[str, Any] = {"node": node, "topic": random.choice(TOPICS)}
-    given["payload"] = plain(random) if random.random() < 0.7 else words(random, 300)
+    arguments: dict[str, Any] = {"node": node, "topic": random.choice(TOPICS)}
+    arguments["payload"] = draw_value(random) if random.random() < 0.7 else words(random, 300)
     if do == "broadcast":
-        return do, given | ({"times": amount(random, 2, 60)} if random.random() < 0.05 else {})
-    given["timeout"] = round(between(random, 0.05, 6.0), 3)
+        return do, arguments | ({"times": amount(random, 2, 60)} if random.random() < 0.05 else {})
+    arguments["timeout"] = round(between(random, 0.05, 6.0), 3)
     if random.random() < 0.3:
-        given["only"] = random.sample(nodes, random.randint(1, len(nodes)))
+        arguments["only"] = random.sample(nodes, random.randint(1, len(nodes)))
     if random.random() < 0.3:
-        given["relays"] = random.randint(1, 2)
+        arguments["relays"] = random.randint(1, 2)
     if random.random() < 0.3:
-        given["think"] = round(between(random, 0.001, 3.0), 3)
+        arguments["think"] = round(between(random, 0.001, 3.0), 3)
     if random.random() < 0.1:
-        given["decline"] = True
-    return do, given | (
+        arguments["decline"] = True
+    return do, arguments | (
         {"zone": random.choice(["*", "nut*g ?*", "1"])} if random.random() < 0.2 else {}
     )
 
 
-def meeting(random: Random, nodes: Sequence[str]) -> Change:
-    """A user arrives or departs, or a member begins or ends its candidacy."""
-    given = {"node": random.choice(nodes)}
+def meeting(random: Random, nodes: Sequence[str]) -> Operation:
+    """Return a presence change or an election step at a random node."""
+    arguments = {"node": random.choice(nodes)}
     if random.random() < 0.4:
         do = random.choice(["stand", "stand", "resign"])
-        return do, given | {"name": random.choice(["kitchen", "cellar"])}
+        return do, arguments | {"name": random.choice(["kitchen", "cellar"])}
     entry = f"guest-{random.randrange(2)}"
-    return random.choice(["arrive", "arrive", "depart"]), given | {"topic": "lobby", "entry": entry}
+    return random.choice(["arrive", "arrive", "depart"]), arguments | {
+        "topic": "lobby",
+        "entry": entry,
+    }
 
 
-def offering(random: Random, nodes: Sequence[str]) -> Change:
-    """One registration of a service, or its end."""
+def offering(random: Random, nodes: Sequence[str]) -> Operation:
+    """Return a service registration or deregistration at a random node."""
     do = random.choice(["offer", "offer", "withdraw"])
     return do, {"node": random.choice(nodes), "name": random.choice(["oven", "grill"])}
 
 
-def spreading(random: Random, nodes: Sequence[str]) -> Change:
-    """One read or write of an entry of a sharded map."""
+def spreading(random: Random, nodes: Sequence[str]) -> Operation:
+    """Return a read or a write of a sharded map at a random node."""
     verb = random.choice(["get"] * 3 + ["put"] * 5 + ["delete"])
     verb = "list" if verb == "get" and random.random() < 0.1 else verb
     return "sharded", {
@@ -148,57 +168,61 @@ def spreading(random: Random, nodes: Sequence[str]) -> Change:
     }
 
 
-def hitting(random: Random, nodes: Sequence[str]) -> Change:
-    """One user of a limit."""
-    given: dict[str, Any] = {"node": random.choice(nodes)}
-    given["name"] = random.choice(["calls", "logins"])
+def hitting(random: Random, nodes: Sequence[str]) -> Operation:
+    """Return a hit on a rate limit at a random node."""
+    arguments: dict[str, Any] = {"node": random.choice(nodes)}
+    arguments["name"] = random.choice(["calls", "logins"])
     if random.random() < 0.7:
-        given["exact"] = True
-    return "hit", given | ({"times": random.randint(2, 4)} if random.random() < 0.2 else {})
+        arguments["exact"] = True
+    return "hit", arguments | ({"times": random.randint(2, 4)} if random.random() < 0.2 else {})
 
 
-def together(random: Random, nodes: Sequence[str]) -> Change:
-    """One change of several values by the user of one of the nodes."""
+def together(random: Random, nodes: Sequence[str]) -> Operation:
+    """Return an atomic change to several values at a random node."""
     node = random.choice(nodes)
     if random.random() < 0.1:
         kinds = [kind for kind in WORK if kind not in ("gcounter", "bounded")]
         return "drop", {"node": node, "name": random.choice(WORK[random.choice(kinds)].names)}
     source, target = random.sample("abcde", 2)
-    given = {"node": node, "amount": random.randint(1, 9), "source": source, "target": target}
-    return "move", given | ({"regret": True} if random.random() < 0.1 else {})
+    arguments = {"node": node, "amount": random.randint(1, 9), "source": source, "target": target}
+    return "move", arguments | ({"regret": True} if random.random() < 0.1 else {})
 
 
-def words(random: Random, most: int) -> str:
-    """A text of about `most` letters at most."""
-    return "nutmeg " * (amount(random, 7, most) // 7) + str(random.randrange(1000))
+def words(random: Random, max_length: int) -> str:
+    """Return a random string of at most about `max_length` characters."""
+    return "nutmeg " * (amount(random, 7, max_length) // 7) + str(random.randrange(1000))
 
 
-def way(random: Random, key: int, kind: str) -> list[str]:
-    """The path to a value of this type: a few for each type at each of two depths, and some that
-    all types contend for.
+def draw_path(random: Random, key: int, kind: str) -> list[str]:
+    """Return a path to a nested value of type `kind`.
+
+    Each type has a few paths at each of two depths. Some paths are shared by all types, to provoke
+    type conflicts.
     """
-    shelf = [f"aisle-{key % 2}", *([f"shelf-{key % 3}"] if random.random() < 0.5 else [])]
-    return [*shelf, "anything" if random.random() < 0.1 else f"{kind}-{key % 2}"]
+    parents = [f"aisle-{key % 2}", *([f"shelf-{key % 3}"] if random.random() < 0.5 else [])]
+    return [*parents, "anything" if random.random() < 0.1 else f"{kind}-{key % 2}"]
 
 
 class Workload:
-    """Changes values of every type, at times and nodes that depend on the seed alone."""
+    """Writes to values of every type, at times and nodes that depend only on the seed."""
 
     def __init__(self, sim: Simulation) -> None:
         self._random = stream(sim.seed, "workload")
         self._names = [node.name for node in sim.nodes]
         self.changes = 0
-        self._put(sim)
+        self._schedule_next(sim)
 
-    def _put(self, sim: Simulation) -> None:
-        sim.at(sim.now + self._random.expovariate(RATE), self._act)
+    def _schedule_next(self, sim: Simulation) -> None:
+        sim.at(sim.now + self._random.expovariate(WRITES_PER_SECOND), self._write)
 
-    def _act(self, sim: Simulation) -> None:
-        """Make one change and schedule the next. The change is drawn completely even if its node
-        does not run, so that a crash does not shift later draws.
+    def _write(self, sim: Simulation) -> None:
+        """Perform a write and schedule the next write.
+
+        The write is generated even if its node is not running, so that a crash does not shift later
+        draws.
         """
         random = Random(self._random.getrandbits(64))
         kind, more = random.choice([*WORK]), random.random() < 0.65
-        do, given = change(random, kind, random.randrange(KEYS), self._names, more=more)
-        self.changes += ACTIONS[do].perform(sim, **given)
-        self._put(sim)
+        do, arguments = change(random, kind, random.randrange(KEYS), self._names, more=more)
+        self.changes += ACTIONS[do].perform(sim, **arguments)
+        self._schedule_next(sim)

@@ -1,8 +1,8 @@
-"""Real loopback sockets with a bad network between them: every datagram goes through one process.
+"""A UDP relay that applies the simulator's network faults to real loopback sockets.
 
-A node on a `RelayedMachine` sends everything to the relay, with a header that says for whom it is;
-the relay asks the simulator's own `Network` what becomes of it, and passes on what is left, with a
-header that says from whom it came. So faults need no rights on this machine, and no kernel module.
+A node on a `RelayedMachine` sends every datagram to the relay, prefixed with the destination port.
+The relay passes the datagram through the simulator's `Network`, and forwards whatever arrives,
+prefixed with the source port. Fault injection therefore needs no privileges and no kernel module.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LOOPBACK = "127.0.0.1"
 
 
 class Relay:
-    """The network between nodes that are known by their ports, in the order of their starts."""
+    """The network between nodes, which are identified by port and numbered in order of startup."""
 
     def __init__(self, nodes: int, seed: int, faults: Faults) -> None:
         self.network = Network(nodes, seed, faults)
@@ -37,11 +37,11 @@ class Relay:
         self._ports: dict[int, int] = {}
 
     def admit(self, port: int) -> None:
-        """The next node listens here."""
+        """Register the next node, which listens on `port`."""
         self._ports[port] = len(self._ports)
 
     async def run(self) -> None:
-        """Carry datagrams, for ever."""
+        """Forward datagrams until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.lowlevel.wait_readable(self._socket)
@@ -62,48 +62,46 @@ class Relay:
         self._socket.sendto(PORT.pack(source) + datagram, (LOOPBACK, target))
 
     def close(self) -> None:
-        """Give the socket free."""
         self._socket.close()
 
 
 class RelayedMachine(Machine):
-    """This machine, with the relay before its network."""
+    """The real operating system, except that all datagrams go through the relay."""
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
 
     def listen(self, address: Address) -> tuple[Any, Address]:
-        """A real socket that knows of the relay."""
+        """Bind a real socket and route its traffic through the relay."""
         sock, reached = super().listen(address)
         self._relay.admit(reached.port)
         assert isinstance(sock, socket.socket)
         return RelayedSocket(sock, self._relay), reached
 
     async def readable(self, sock: RelayedSocket) -> None:
-        """Return when the real socket has something."""
+        """Wait until the real socket is readable."""
         await super().readable(sock.real)
 
     def errors(self, sock: RelayedSocket) -> Errors:
-        """None: the relay, which takes everything, passes on no refusals."""
+        """Return the real socket's errors. The relay accepts everything, so there are none."""
         return super().errors(sock.real)
 
 
 class RelayedSocket:
-    """Puts a header before what is sent, and takes one off what came."""
+    """Adds the relay header to outgoing datagrams, and strips it from incoming datagrams."""
 
     def __init__(self, real: socket.socket, relay: Relay) -> None:
         self.real = real
         self._relay = relay
 
     def recvfrom(self, size: int, /) -> tuple[bytes, Sequence[Any]]:
-        """The next datagram, and who sent it to the relay."""
+        """Return the next datagram and the address of its original sender."""
         framed = self.real.recv(size)
         return framed[PORT.size :], (LOOPBACK, PORT.unpack_from(framed)[0])
 
     def sendto(self, data: bytes, address: tuple[str, int], /) -> int:
-        """Send it to the relay."""
+        """Send `data` to `address` through the relay."""
         return self.real.sendto(PORT.pack(address[1]) + data, self._relay.address)
 
     def close(self) -> None:
-        """Give the address free."""
         self.real.close()

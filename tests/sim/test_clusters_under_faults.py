@@ -1,4 +1,4 @@
-"""Whole clusters under faults: what must come out right in spite of them."""
+"""End-to-end tests of membership and replication in simulated clusters with faults."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ def converged(sim: Simulation) -> bool:
     return sim.converged()
 
 
-def formed(nodes: int = 5, seed: int = 7, faults: Faults | None = None) -> Simulation:
+def converged_cluster(nodes: int = 5, seed: int = 7, faults: Faults | None = None) -> Simulation:
     sim = Simulation(nodes=nodes, seed=seed, faults=faults)
     sim.run_until(converged, timeout=60.0)
     return sim
 
 
 def states(sim: Simulation, subject: str) -> dict[str, str | None]:
-    """What every other running node holds of one."""
+    """Return the state of `subject` in the view of each other running node."""
     others = [node for node in sim.nodes if node.running and node.name != subject]
     return {node.name: node.members().get(subject) for node in others}
 
@@ -31,8 +31,8 @@ def write_everywhere(sim: Simulation) -> None:
         node.map("config")["last"] = node.name
 
 
-def test_nothing_bad_is_reported_while_nothing_bad_happens() -> None:
-    sim = formed(nodes=10)
+def test_fault_free_cluster_reports_only_joins() -> None:
+    sim = converged_cluster(nodes=10)
     write_everywhere(sim)
     joined = len(sim.events)
     sim.run(120.0)
@@ -41,8 +41,8 @@ def test_nothing_bad_is_reported_while_nothing_bad_happens() -> None:
     sim.check()
 
 
-def test_both_sides_of_a_partition_go_on_and_agree_after_it() -> None:
-    sim = formed()
+def test_both_sides_of_a_partition_accept_writes_and_converge_after_healing() -> None:
+    sim = converged_cluster()
     sim.partition({"n0", "n1"}, {"n2", "n3", "n4"})
     sim.run(30.0)
     assert sim["n0"].members() | {} == {
@@ -63,8 +63,8 @@ def test_both_sides_of_a_partition_go_on_and_agree_after_it() -> None:
     sim.check()
 
 
-def test_a_one_way_cut_lets_data_through_the_other_way() -> None:
-    sim = formed(nodes=3)
+def test_one_way_partition_lets_data_through_in_the_open_direction() -> None:
+    sim = converged_cluster(nodes=3)
     sim.partition({"n0"}, one_way=True)
     sim["n1"].set("s").add("heard")
     sim.run(2.0)
@@ -75,21 +75,21 @@ def test_a_one_way_cut_lets_data_through_the_other_way() -> None:
 
 
 @pytest.mark.parametrize("power", [False, True])
-def test_a_crash_is_seen_and_a_restart_is_seen_too(power: bool) -> None:
-    sim = formed()
+def test_crash_and_restart_are_detected(power: bool) -> None:
+    sim = converged_cluster()
     sim["n3"].crash(power=power)
     sim.run(30.0)
     assert set(states(sim, "n3").values()) == {"failed"}
-    told = {node for _, node, event in sim.events if isinstance(event, MemberFailed)}
-    assert told == {"n0", "n1", "n2", "n4"}
+    reporters = {node for _, node, event in sim.events if isinstance(event, MemberFailed)}
+    assert reporters == {"n0", "n1", "n2", "n4"}
     sim["n3"].restart()
     sim.run_until(converged, timeout=30.0)
     assert set(states(sim, "n3").values()) == {"alive"}
     sim.check()
 
 
-def test_n0_finds_the_cluster_again_like_any_other() -> None:
-    sim = formed()
+def test_seed_node_rejoins_after_a_restart() -> None:
+    sim = converged_cluster()
     sim["n0"].crash()
     sim.run(30.0)
     sim["n0"].restart()
@@ -97,9 +97,10 @@ def test_n0_finds_the_cluster_again_like_any_other() -> None:
 
 
 @pytest.mark.parametrize("power", [False, True])
-def test_a_write_survives_a_crash_once_a_second_has_passed(power: bool) -> None:
-    sim = formed()
-    sim.partition({"n4"})  # nobody else can give it back
+def test_write_survives_a_crash_after_one_second(power: bool) -> None:
+    sim = converged_cluster()
+    # Isolate n4, so that it can recover its writes only from its own disk.
+    sim.partition({"n4"})
     write_everywhere(sim)
     sim.run(1.0)
     sim["n4"].crash(power=power)
@@ -115,8 +116,8 @@ def test_a_write_survives_a_crash_once_a_second_has_passed(power: bool) -> None:
     sim.check()
 
 
-def test_a_lost_disk_is_empty_and_the_cluster_fills_it() -> None:
-    sim = formed()
+def test_node_with_a_lost_disk_recovers_data_from_the_cluster() -> None:
+    sim = converged_cluster()
     write_everywhere(sim)
     sim.run(5.0)
     sim["n2"].crash()
@@ -132,9 +133,9 @@ def test_a_lost_disk_is_empty_and_the_cluster_fills_it() -> None:
     sim.check()
 
 
-def test_power_loss_may_take_the_last_moment_and_never_what_others_saw() -> None:
-    """What is lost with the power was seen by nobody, or comes back from the others."""
-    sim = formed()
+def test_power_loss_never_loses_a_replicated_write() -> None:
+    """Check that a write lost from the disk is recovered from a peer if it was replicated."""
+    sim = converged_cluster()
     for seconds in (0.0, 0.001, 0.01, 0.1, 0.3):
         sim["n1"].counter("visits").increment()
         sim.run(seconds)
@@ -150,7 +151,7 @@ def test_power_loss_may_take_the_last_moment_and_never_what_others_saw() -> None
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 3))]
 )
-def test_a_cluster_forms_and_agrees_while_every_fifth_datagram_is_lost(seed: int) -> None:
+def test_cluster_forms_and_converges_with_20_percent_loss(seed: int) -> None:
     sim = Simulation(nodes=6, seed=seed, faults=Faults(loss=0.2))
     sim.run(5.0)
     write_everywhere(sim)
@@ -159,7 +160,7 @@ def test_a_cluster_forms_and_agrees_while_every_fifth_datagram_is_lost(seed: int
     sim.check()
 
 
-def test_all_faults_of_the_network_at_once_change_no_data() -> None:
+def test_combined_network_faults_do_not_corrupt_data() -> None:
     faults = Faults(loss=0.1, duplicate=0.3, reorder=0.3, corrupt=0.1, delay=0.02)
     sim = Simulation(nodes=5, seed=4, faults=faults)
     sim.run(5.0)
@@ -172,7 +173,7 @@ def test_all_faults_of_the_network_at_once_change_no_data() -> None:
     assert sim["n0"].set("online").value == {"n0", "n2", "n3", "n4"}
 
 
-def test_corrupted_datagrams_change_nothing() -> None:
+def test_corrupted_datagrams_have_no_effect() -> None:
     sim = Simulation(nodes=3, seed=4, faults=Faults(corrupt=1))
     sim["n0"].set("s").add("secret")
     sim.run(30.0)
@@ -186,8 +187,8 @@ def test_corrupted_datagrams_change_nothing() -> None:
     sim.check()
 
 
-def test_a_short_pause_is_forgiven_and_a_long_one_is_recovered_from() -> None:
-    sim = formed()
+def test_short_pause_is_tolerated_and_long_pause_is_recovered_from() -> None:
+    sim = converged_cluster()
     sim["n2"].pause()
     sim.run(0.4)
     sim["n2"].resume()
@@ -197,14 +198,14 @@ def test_a_short_pause_is_forgiven_and_a_long_one_is_recovered_from() -> None:
     view = sim["n2"].members()
     sim.run(40.0)
     assert set(states(sim, "n2").values()) == {"failed"}
-    assert sim["n2"].members() == view  # it runs, and knows what it knew
+    assert sim["n2"].members() == view  # A paused node keeps its old view.
     sim["n2"].resume()
     sim.run_until(converged, timeout=60.0)
     sim.check()
 
 
-def test_pausing_twice_and_resuming_twice_is_pausing_and_resuming_once() -> None:
-    sim = formed(nodes=2)
+def test_pause_and_resume_are_idempotent() -> None:
+    sim = converged_cluster(nodes=2)
     for _ in range(2):
         sim["n1"].pause()
     for _ in range(2):
@@ -213,8 +214,8 @@ def test_pausing_twice_and_resuming_twice_is_pausing_and_resuming_once() -> None
     assert sim.converged()
 
 
-def test_a_write_at_a_paused_node_goes_out_when_it_resumes() -> None:
-    sim = formed(nodes=3)
+def test_write_at_a_paused_node_replicates_after_resume() -> None:
+    sim = converged_cluster(nodes=3)
     sim["n1"].pause()
     sim["n1"].set("s").add("x")
     sim.run(0.5)
@@ -224,8 +225,8 @@ def test_a_write_at_a_paused_node_goes_out_when_it_resumes() -> None:
     assert "x" in sim["n0"].set("s")
 
 
-def test_a_member_that_leaves_is_left_and_not_failed_and_may_come_back() -> None:
-    sim = formed()
+def test_leaving_member_is_reported_as_left_and_can_rejoin() -> None:
+    sim = converged_cluster()
     sim["n1"].leave()
     assert not sim["n1"].running
     sim.run(30.0)
@@ -238,8 +239,8 @@ def test_a_member_that_leaves_is_left_and_not_failed_and_may_come_back() -> None
     sim.run_until(converged, timeout=30.0)
 
 
-def test_the_last_write_of_a_member_that_leaves_is_not_lost() -> None:
-    sim = formed(nodes=3)
+def test_last_write_before_a_leave_is_not_lost() -> None:
+    sim = converged_cluster(nodes=3)
     sim["n1"].set("s").add("goodbye")
     sim["n1"].leave()
     sim.run(10.0)
@@ -248,8 +249,8 @@ def test_the_last_write_of_a_member_that_leaves_is_not_lost() -> None:
     assert "goodbye" in sim["n0"].set("s")
 
 
-def test_a_node_may_restart_while_its_goodbye_is_still_going_out() -> None:
-    sim = formed(nodes=3)
+def test_node_can_restart_while_its_leave_is_in_progress() -> None:
+    sim = converged_cluster(nodes=3)
     sim["n1"].leave()
     sim["n1"].restart()
     sim.run_until(converged, timeout=60.0)
@@ -257,7 +258,7 @@ def test_a_node_may_restart_while_its_goodbye_is_still_going_out() -> None:
 
 
 def test_failed_and_left_members_stay_listed_for_ten_minutes() -> None:
-    sim = formed(nodes=4)
+    sim = converged_cluster(nodes=4)
     sim["n1"].crash()
     sim["n2"].leave()
     sim.run(30.0)
@@ -265,8 +266,8 @@ def test_failed_and_left_members_stay_listed_for_ten_minutes() -> None:
     assert sim["n0"].members() == {"n0": "alive", "n1": "failed", "n2": "left", "n3": "alive"}
 
 
-def test_a_wrong_wall_clock_locks_no_key_and_fails_nobody() -> None:
-    sim = formed(nodes=3)
+def test_clock_skew_neither_blocks_writes_nor_fails_members() -> None:
+    sim = converged_cluster(nodes=3)
     sim["n0"].skew(3600.0)
     sim["n2"].skew(-3600.0)
     sim["n0"].map("config")["theme"] = "from the future"
@@ -278,8 +279,8 @@ def test_a_wrong_wall_clock_locks_no_key_and_fails_nobody() -> None:
     assert not [event for _, _, event in sim.events if isinstance(event, MemberFailed)]
 
 
-def test_a_lossy_link_delays_one_direction_only() -> None:
-    sim = formed(nodes=2)
+def test_lossy_link_affects_only_one_direction() -> None:
+    sim = converged_cluster(nodes=2)
     sim.link("n0", "n1", loss=1.0)
     sim["n1"].set("s").add("arrives")
     sim["n0"].set("s").add("is lost")
@@ -291,8 +292,8 @@ def test_a_lossy_link_delays_one_direction_only() -> None:
     assert sim["n1"].set("s").value == {"arrives", "is lost"}
 
 
-def test_a_slow_link_is_slow() -> None:
-    sim = formed(nodes=2)
+def test_link_delay_slows_replication() -> None:
+    sim = converged_cluster(nodes=2)
     sim.link("n0", "n1", delay=0.3)
     sim["n0"].set("s").add("x")
     assert 0.3 <= sim.run_until(lambda s: "x" in s["n1"].set("s"), timeout=5.0) <= 0.6

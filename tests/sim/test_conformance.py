@@ -1,10 +1,13 @@
-"""Three drivers, one protocol: the heap, trio in virtual time, and real sockets.
+"""Checks that three drivers behave alike: the heap simulator, trio in virtual time, and real
+sockets.
 
-The heap simulator is where bugs are looked for, so it has to be a true picture of the node. With
-one seed, whole `Node`s under trio and bare `Peer`s on the heap are compared datagram by datagram,
-to the nanosecond. Every datagram takes a delay of its own (`jitter`): where two events of one node
-fall on the same nanosecond, the heap takes them in the order of their causes and trio's scheduler
-in an order of its own, and both are right.
+Most bugs are found with the heap simulator, so it must model a real node faithfully. These tests
+run complete `Node`s under trio and bare `Peer`s on the event heap with the same seed, and compare
+every datagram to the nanosecond.
+
+`jitter` gives each datagram a distinct delay. Without jitter, two events at a node could fall on
+the same nanosecond. The heap would run those events in causal order and trio's scheduler in its own
+order, and both orders would be valid.
 """
 
 from __future__ import annotations
@@ -23,20 +26,22 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.trace import Kind, Record
 from tests.sim.relay import Relay, RelayedMachine
 
-COMPARED = (Kind.DELIVER, Kind.LOSE, Kind.MEMBER)
+COMPARED_KINDS = (Kind.DELIVER, Kind.LOSE, Kind.MEMBER)
 CUT, CRASH, HEAL, END = 3.0, 7.0, 16.0, 36.0
 
-ROUGH = Faults(loss=0.05, duplicate=0.03, reorder=0.03, corrupt=0.01, burst=0.01, jitter=0.0003)
+MIXED_FAULTS = Faults(
+    loss=0.05, duplicate=0.03, reorder=0.03, corrupt=0.01, burst=0.01, jitter=0.0003
+)
 
 
-End = tuple[bool, str]
-"""Whether all agree in the end, and the digest at one of them."""
+FinalState = tuple[bool, str]
+"""Whether the cluster converged, and the digest of n0."""
 
 
-def on_the_heap(
+def run_on_heap(
     nodes: int, seed: int, faults: Faults, *, crash: bool
-) -> tuple[Sequence[Record], End]:
-    """Two nodes are cut off from the others for a while, both sides write; perhaps one crashes."""
+) -> tuple[Sequence[Record], FinalState]:
+    """Partition two nodes from the rest, write on both sides, optionally crash a node, and heal."""
     sim = Simulation(nodes=nodes, seed=seed, faults=faults, keep=True)
     sim.run(CUT)
     sim.partition({"n0", "n1"}, {f"n{index}" for index in range(2, nodes)})
@@ -54,8 +59,8 @@ def on_the_heap(
     return sim.log, (sim.converged(), sim["n0"].digest())
 
 
-async def by_trio(nodes: int, faults: Faults, crash: bool) -> End:
-    """The same."""
+async def run_under_trio(nodes: int, faults: Faults, crash: bool) -> FinalState:
+    """Run the scenario of `run_on_heap` with complete nodes."""
     async with SimulatedCluster(nodes=nodes, faults=faults) as cluster:
         await trio.sleep_until(CUT)
         cluster.partition({"n0", "n1"}, set(cluster.names[2:]))
@@ -80,30 +85,30 @@ SLOW = Faults(delay=0.02, tail=0.03, bandwidth=50_000, queue=2_000, mtu=1_300)
     ("nodes", "seed", "faults", "crash"),
     [
         (5, 1, Faults(loss=0.05, jitter=0.0003), False),
-        (5, 2, ROUGH, True),
+        (5, 2, MIXED_FAULTS, True),
         pytest.param(5, 3, SLOW, True, marks=pytest.mark.long),
-        pytest.param(20, 4, ROUGH, False, marks=pytest.mark.long),
+        pytest.param(20, 4, MIXED_FAULTS, False, marks=pytest.mark.long),
     ],
     ids=["loss", "rough", "slow", "many"],
 )
-def test_heap_and_trio_tell_the_same_story_of_every_node(
+def test_heap_and_trio_drivers_produce_identical_events(
     nodes: int, seed: int, faults: Faults, crash: bool
 ) -> None:
-    log, end = on_the_heap(nodes, seed, faults, crash=crash)
-    outcome = run(by_trio, nodes, faults, crash, seed=seed, keep=True)
+    log, end = run_on_heap(nodes, seed, faults, crash=crash)
+    outcome = run(run_under_trio, nodes, faults, crash, seed=seed, keep=True)
     assert outcome.value == end
     compared = 0
     for node in range(nodes):
-        for kind in COMPARED:
-            heap, ours = (told(events, node, kind) for events in (log, outcome.log))
-            assert ours == heap, f"n{node}: {kind.name}"
-            compared += len(ours)
+        for kind in COMPARED_KINDS:
+            from_heap, from_trio = (events_at(events, node, kind) for events in (log, outcome.log))
+            assert from_trio == from_heap, f"n{node}: {kind.name}"
+            compared += len(from_trio)
     assert compared > 100 * nodes
 
 
-def told(log: Sequence[Record], node: int, kind: Kind) -> list[tuple[int, int, bytes]]:
-    """What happened to one node: when, with whom, and which bytes."""
-    # At the last nanosecond itself, one driver may have begun with what is due there.
+def events_at(log: Sequence[Record], node: int, kind: Kind) -> list[tuple[int, int, bytes]]:
+    """Return (time, peer, payload) for each event of `kind` at `node`."""
+    # Exclude the final nanosecond, because only one driver may have processed its events.
     end = round(END * SECOND)
     return [
         (r.at, r.peer, r.payload) for r in log if (r.node, r.kind) == (node, kind) and r.at < end
@@ -113,10 +118,10 @@ def told(log: Sequence[Record], node: int, kind: Kind) -> list[tuple[int, int, b
 # Real sockets.
 
 
-async def by_sockets(
+async def run_on_sockets(
     nodes: int, seed: int, faults: Faults
 ) -> list[tuple[list[str], frozenset[str]]]:
-    """The same, shorter, on loopback: what each node holds in the end."""
+    """Run a shorter scenario on loopback, and return each node's final members and data."""
     relay = Relay(nodes, seed, faults)
     place(lambda _: RelayedMachine(relay))
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
@@ -124,7 +129,7 @@ async def by_sockets(
         stack.callback(relay.close)
         stack.callback(nursery.cancel_scope.cancel)
         first = Node(Config(name="n0", bind="127.0.0.1:0", profile="local"))
-        there = [await stack.enter_async_context(first)]
+        running = [await stack.enter_async_context(first)]
         for index in range(1, nodes):
             other = Config(
                 name=f"n{index}",
@@ -132,39 +137,40 @@ async def by_sockets(
                 profile="local",
                 join=[str(first.address)],
             )
-            there.append(await stack.enter_async_context(Node(other)))
-        await until(lambda: all(alive(node) == nodes for node in there))
+            running.append(await stack.enter_async_context(Node(other)))
+        await wait_until(lambda: all(alive(node) == nodes for node in running))
         relay.network.partition([[0, 1]], one_way=False)
-        there[0].set("cart").add("milk")
-        there[3].set("cart").add("eggs")
-        await until(lambda: alive(there[0]) == 2 and alive(there[3]) == nodes - 2)
+        running[0].set("cart").add("milk")
+        running[3].set("cart").add("eggs")
+        await wait_until(lambda: alive(running[0]) == 2 and alive(running[3]) == nodes - 2)
         relay.network.heal()
-        there[1].set("cart").add("bread")
-        # All at one moment: with loss somebody is suspected now and then, and refutes.
-        await until(
+        running[1].set("cart").add("bread")
+        # Check both conditions together, because packet loss causes occasional suspicions that are
+        # then refuted.
+        await wait_until(
             lambda: (
-                all(alive(node) == nodes for node in there)
-                and len({node.digest() for node in there}) == 1
+                all(alive(node) == nodes for node in running)
+                and len({node.digest() for node in running}) == 1
             )
         )
         assert relay.dropped > 10 < relay.passed
-        views = [[f"{m.name} {m.state}" for m in node.members()] for node in there]
-        return [(view, n.set("cart").value) for view, n in zip(views, there, strict=True)]
+        views = [[f"{m.name} {m.state}" for m in node.members()] for node in running]
+        return [(view, n.set("cart").value) for view, n in zip(views, running, strict=True)]
 
 
 def alive(node: Node) -> int:
     return sum(member.state == "alive" for member in node.members())
 
 
-async def until(holds: object) -> None:
-    assert callable(holds)
-    while not holds():  # noqa: ASYNC110  # what real sockets bring has no event to wait for
+async def wait_until(condition: object) -> None:
+    assert callable(condition)
+    while not condition():  # noqa: ASYNC110  # There is no event to wait for.
         await trio.sleep(0.01)
 
 
 @pytest.mark.slow
 @pytest.mark.long
-async def test_real_sockets_through_a_relay_of_faults_come_to_the_same_end() -> None:
+async def test_real_sockets_with_faults_reach_the_same_final_state() -> None:
     faults = Faults(loss=0.05, duplicate=0.05, corrupt=0.02, delay=0.001, jitter=0.002)
     sim = Simulation(nodes=5, seed=5, faults=faults)
     sim.run(CUT)
@@ -180,4 +186,4 @@ async def test_real_sockets_through_a_relay_of_faults_come_to_the_same_end() -> 
         for node in sim.nodes
     ]
     with trio.fail_after(45):
-        assert await by_sockets(5, 5, faults) == expected
+        assert await run_on_sockets(5, 5, faults) == expected

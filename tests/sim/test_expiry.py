@@ -1,4 +1,4 @@
-"""Entries with a time to live under faults: partitions, crashes, wrong clocks, random plans."""
+"""Tests for entries with a TTL under partitions, crashes, clock faults and random plans."""
 
 from random import Random
 
@@ -15,7 +15,7 @@ from coterie.sim.plans.runner import play
 from coterie.sim.search.swarm import draw
 
 
-def formed(nodes=3, seed=7):
+def converged_cluster(nodes=3, seed=7):
     sim = Simulation(nodes=nodes, seed=seed)
     sim.run_until(lambda sim: sim.converged(), timeout=60.0)
     sim.run(15)
@@ -26,38 +26,39 @@ def sessions(sim):
     return [dict(node.map("sessions")) for node in sim.nodes if node.running]
 
 
-def test_clocks_that_differ_change_no_end():
-    sim = formed()
+def test_clock_skew_does_not_change_the_expiry_time():
+    sim = converged_cluster()
     sim["n1"].skew(20)
     sim["n2"].skew(-7200)
     sim.run(5)
     for node in sim.nodes:
         node.map("sessions").put(node.name, 1, ttl=60)
-    for seconds, there in [(59, 3), (2, 0)]:
+    for seconds, count in [(59, 3), (2, 0)]:
         sim.run(seconds)
-        assert [*map(len, sessions(sim))] == [there] * 3
+        assert [*map(len, sessions(sim))] == [count] * 3
         assert sim.converged()
     sim.check()
 
 
-@pytest.mark.parametrize("honest", [True, False])
-def test_nothing_with_time_left_is_gone_when_all_clocks_are_set_for_a_moment(monkeypatch, honest):
-    if not honest:
+@pytest.mark.parametrize("confirms_time", [True, False])
+def test_brief_jump_of_all_clocks_does_not_delete_unexpired_entries(monkeypatch, confirms_time):
+    if not confirms_time:
         monkeypatch.setattr(CommonClock, "certain", CommonClock.__call__)
-    sim = formed()
+    sim = converged_cluster()
     sim["n0"].map("sessions").put("k", 1, ttl=600)
     sim.run(15)
-    sim["n0"].crash()  # else it would write the end anew
+    sim["n0"].crash()  # Otherwise n0 would rewrite the expiry.
     for by in (7200, -7200):
         for name in ("n1", "n2"):
             sim[name].jump(by)
         sim.run(KEEP / SECOND + 5)
-    assert sessions(sim) == [{"k": 1} if honest else {}] * 2
-    assert not sim.violations()  # when most clocks are wrong, the guarantees allow the loss
+    assert sessions(sim) == [{"k": 1} if confirms_time else {}] * 2
+    # The guarantees allow the loss when a majority of the clocks is wrong.
+    assert not sim.violations()
 
 
-def test_a_machine_that_slept_drops_nothing_before_its_clock_is_sure():
-    """All it had to do while it slept is due at once."""
+def test_suspended_host_deletes_nothing_until_its_clock_is_trusted():
+    """After a suspend, all timers that expired in the meantime fire together."""
     sim = Simulation(nodes=2, seed=1)
     sim.run(1)
     sim["n1"].map("sessions").put("k", 1, ttl=60)
@@ -68,8 +69,8 @@ def test_a_machine_that_slept_drops_nothing_before_its_clock_is_sure():
     sim.check()
 
 
-def test_what_ended_in_a_partition_does_not_come_back_when_it_heals():
-    sim = formed(4)
+def test_entry_that_expired_during_a_partition_stays_expired_after_healing():
+    sim = converged_cluster(4)
     sim["n0"].map("sessions").update({"before": 1, "stays": 1}, ttl=30)
     sim.run(1)
     sim.partition(["n0", "n1"], ["n2", "n3"])
@@ -83,8 +84,8 @@ def test_what_ended_in_a_partition_does_not_come_back_when_it_heals():
     sim.check()
 
 
-def test_a_member_that_was_down_shows_nothing_that_has_ended():
-    sim = formed()
+def test_restarted_member_hides_entries_that_expired_while_it_was_down():
+    sim = converged_cluster()
     sim["n0"].map("sessions").update({"short": 1}, ttl=10)
     sim["n0"].map("sessions").update({"long": 1}, ttl=300)
     sim.run(2)
@@ -99,23 +100,26 @@ def test_a_member_that_was_down_shows_nothing_that_has_ended():
     sim.check()
 
 
-def some_end(patch):
-    """Half of all writes that can have an end have one."""
-    # The oracle knows only the TTLs in the plan. The checkers `kept` and `gone` see these too.
+def add_random_ttls(patch):
+    """Give a random TTL to half of the writes that support a TTL."""
+    # The oracle knows only the TTLs in the plan, so disable it. The `kept` and `gone` checkers also
+    # see the TTLs that are added here.
     patch.setattr(Oracle, "_check", lambda *_, **__: None)
     for kind, method in (
         (LWWMap, "put"), (LWWMap, "update"), (ORSet, "add"), (LWWRegister, "set"),
     ):  # fmt: skip
-        honest = getattr(kind, method)
+        original = getattr(kind, method)
 
-        def write(self, *given, honest=honest, **named):
-            if isinstance(self, InternalMap) or len(given) > 2:  # the caller has chosen an expiry
-                return honest(self, *given, **named)
-            if b"ledger" in self._prefix:  # `whole` adds up its entries, so none may expire alone
-                return honest(self, *given, **named)
+        def write(self, *args, original=original, **kwargs):
+            # Leave internal maps alone, and also writes for which the caller has chosen an expiry.
+            if isinstance(self, InternalMap) or len(args) > 2:
+                return original(self, *args, **kwargs)
+            # The `whole` invariant sums the ledger's entries, so they must not expire separately.
+            if b"ledger" in self._prefix:
+                return original(self, *args, **kwargs)
             random = Random(f"{self.replica} {self._kernel.context.last(self.replica)}")
             ttl = random.choice([None] * 6 + [0.05, 0.4, 3, 12, 60, 300])
-            return honest(self, *given, ttl=ttl)
+            return original(self, *args, ttl=ttl)
 
         patch.setattr(kind, method, write)
 
@@ -127,13 +131,13 @@ def some_end(patch):
         *(pytest.param(seed, marks=pytest.mark.long) for seed in range(30_001, 30_008)),
     ],
 )
-def test_every_invariant_holds_in_random_plans(monkeypatch, seed):
-    some_end(monkeypatch)
+def test_invariants_hold_in_random_plans_with_ttls(monkeypatch, seed):
+    add_random_ttls(monkeypatch)
     assert not play(draw(seed)).violations
 
 
-def test_a_jump_of_both_clocks_does_not_shorten_the_members_own_entries():
-    sim = formed()
+def test_jump_of_both_clocks_does_not_shorten_the_ttl_of_own_entries():
+    sim = converged_cluster()
     sim["n2"].map("sessions").put("k", 1, ttl=600)
     sim.run(2)
     sim["n2"].jump(3600, monotonic=True)

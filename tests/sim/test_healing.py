@@ -1,4 +1,4 @@
-"""Partitions heal by themselves within the bound that `docs/guarantees.md` states."""
+"""Tests that clusters recover from partitions within the bound in `docs/guarantees.md`."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from coterie.sim.environment.event_queue import SECOND
 
 
 def bound(timing: Timing, members: int) -> float:
-    """The formula of the guarantees, in seconds."""
-    calls = 1.5 * timing.reconnect_interval + 2 * timing.probe_interval
-    return (calls + 2 * ceil(log2(members)) * timing.gossip_interval) / SECOND
+    """Return the documented bound on the recovery time, in seconds."""
+    reconnect = 1.5 * timing.reconnect_interval + 2 * timing.probe_interval
+    return (reconnect + 2 * ceil(log2(members)) * timing.gossip_interval) / SECOND
 
 
-def test_the_bound_is_what_the_page_says() -> None:
+def test_bound_matches_the_documented_value() -> None:
     assert bound(Timing.lan(), 50) == pytest.approx(11.9)
 
 
@@ -30,7 +30,7 @@ def test_the_bound_is_what_the_page_says() -> None:
         pytest.param(3600.0, 4, 1, marks=pytest.mark.long),
     ],
 )
-def test_a_partition_heals_within_the_bound(seconds: float, members: int, apart: int) -> None:
+def test_partition_heals_within_the_bound(seconds: float, members: int, apart: int) -> None:
     sim = Simulation(nodes=members, seed=round(seconds))
     sim.run(10.0)
     sim.partition({f"n{index}" for index in range(apart)})
@@ -41,8 +41,8 @@ def test_a_partition_heals_within_the_bound(seconds: float, members: int, apart:
     sim.check()
 
 
-def test_two_halves_that_booted_apart_merge_by_their_join_addresses() -> None:
-    """The second half never met the first: only the address that it was given leads there."""
+def test_halves_that_started_apart_merge_through_their_join_addresses() -> None:
+    """The halves have never met, so only the configured join address connects them."""
     sim = Simulation(nodes=8, seed=3, boot=False)
     half = {f"n{index}" for index in range(4)}
     sim.partition(half)
@@ -53,7 +53,7 @@ def test_two_halves_that_booted_apart_merge_by_their_join_addresses() -> None:
     assert sim.run_until(lambda s: s.converged(), timeout=60.0) <= bound(Timing.lan(), 8)
 
 
-def test_who_was_away_for_longer_than_it_is_remembered_is_taken_in_again() -> None:
+def test_member_rejoins_after_it_was_reaped() -> None:
     timing = Timing(reap_after=30 * SECOND)
     sim = Simulation(nodes=4, seed=5, timing=timing)
     sim.run(10.0)

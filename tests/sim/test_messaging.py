@@ -1,4 +1,4 @@
-"""What users ask each other and operators do, in simulated clusters; and what liars say."""
+"""Tests for queries, tags, operator actions and Byzantine members in simulated clusters."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from coterie.sim.plans.actions import ACTIONS
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import play
 
-CORE_OF_ALL = 2
-"""With this seed the core of three nodes is all of them."""
+FULL_CORE_SEED = 2
+"""With this seed, the core of a three-node cluster includes all three nodes."""
 
 
 def others(sim: Simulation, name: str) -> list[Any]:
     return [host for host in sim._world.hosts if host.name != name]
 
 
-def settled(nodes: int = 4, seed: int = 1) -> Simulation:
+def running_cluster(nodes: int = 4, seed: int = 1) -> Simulation:
     sim = Simulation(nodes=nodes, seed=seed)
     sim.run(5.0)
     return sim
 
 
-def test_everybody_who_is_meant_answers_what_he_was_asked() -> None:
-    sim = settled()
+def test_every_targeted_node_responds_to_a_query() -> None:
+    sim = running_cluster()
     number = sim["n1"].query("weather", timeout=1.0, only=["n1", "n3"])
     sim.run(0.1)
     assert sim["n1"].answers(number) == {name: [name, number, "weather"] for name in ("n1", "n3")}
     sim.check()
 
 
-def test_who_thinks_for_too_long_is_not_heard_and_who_declines_has_nothing_to_say() -> None:
-    sim = settled()
+def test_late_and_declined_responses_are_not_returned() -> None:
+    sim = running_cluster()
     late = sim["n1"].query("weather", timeout=1.0, think=2.0)
     declined = sim["n2"].query("weather", timeout=1.0, decline=True)
     sim.run(5.0)
@@ -44,8 +44,8 @@ def test_who_thinks_for_too_long_is_not_heard_and_who_declines_has_nothing_to_sa
     sim.check()
 
 
-def test_too_many_open_queries_are_refused_and_a_paused_process_asks_nothing() -> None:
-    sim = settled()
+def test_query_is_rejected_above_the_limit_or_while_paused() -> None:
+    sim = running_cluster()
     for _ in range(MAX_OPEN):
         sim["n0"].query("weather", timeout=60.0, think=100.0)
     with pytest.raises(SimError, match=f"more than {MAX_OPEN} queries"):
@@ -55,8 +55,8 @@ def test_too_many_open_queries_are_refused_and_a_paused_process_asks_nothing() -
         sim["n1"].query("weather", timeout=1.0)
 
 
-def test_tags_are_seen_by_all_and_nothing_happens_when_they_are_the_same() -> None:
-    sim = settled()
+def test_tags_reach_all_members_and_unchanged_tags_are_a_no_op() -> None:
+    sim = running_cluster()
     assert sim["n2"].set_tags({"zone": "a"})
     assert not sim["n2"].set_tags({"zone": "a"})
     sim.run(1.0)
@@ -66,9 +66,9 @@ def test_tags_are_seen_by_all_and_nothing_happens_when_they_are_the_same() -> No
     sim.check()
 
 
-def test_large_tags_that_nobody_has_are_no_record_of_a_member() -> None:
-    """A claim names them by their hash, so that is compared."""
-    sim = settled()
+def test_wrong_hash_of_large_tags_violates_own_record() -> None:
+    """A claim carries only the hash of large tags, so the checker must compare the hash."""
+    sim = running_cluster()
     sim["n2"].set_tags({"zone": "a" * 2000})
     sim.run(1.0)
     sim.check()
@@ -82,8 +82,8 @@ def test_large_tags_that_nobody_has_are_no_record_of_a_member() -> None:
         sim.check()
 
 
-def test_a_liar_retags_who_has_large_tags() -> None:
-    sim = settled()
+def test_forged_tags_are_dropped_when_the_victim_has_large_tags() -> None:
+    sim = running_cluster()
     sim["n2"].set_tags({"zone": "a" * 2000})
     sim.run(1.0)
     assert sim["n1"].lie("retag", "n2", "n1")
@@ -92,13 +92,13 @@ def test_a_liar_retags_who_has_large_tags() -> None:
     sim.check()
 
 
-def test_who_is_missed_can_be_made_to_leave_and_nobody_else() -> None:
-    sim = settled()
-    made = ACTIONS["force_leave"].perform
-    assert not made(sim, node="n0", who="n3")
+def test_force_leave_applies_only_to_a_failed_member() -> None:
+    sim = running_cluster()
+    force_leave = ACTIONS["force_leave"].perform
+    assert not force_leave(sim, node="n0", who="n3")
     sim["n3"].crash()
     sim.run(15.0)
-    assert made(sim, node="n0", who="n3")
+    assert force_leave(sim, node="n0", who="n3")
     sim.run(2.0)
     assert {sim[name].members()["n3"] for name in ("n0", "n1", "n2")} == {"left"}
     sim["n3"].restart()
@@ -108,8 +108,8 @@ def test_who_is_missed_can_be_made_to_leave_and_nobody_else() -> None:
 
 @pytest.mark.parametrize("what", LIES)
 @pytest.mark.parametrize("accuser", ["n0", "n2"])
-def test_a_lie_about_who_is_there_does_no_harm(what: str, accuser: str) -> None:
-    sim = settled(nodes=5)
+def test_lie_about_a_live_member_is_harmless(what: str, accuser: str) -> None:
+    sim = running_cluster(nodes=5)
     assert sim["n0"].lie(what, "n1", accuser)
     sim.run(30.0)
     assert sim.converged()
@@ -117,8 +117,8 @@ def test_a_lie_about_who_is_there_does_no_harm(what: str, accuser: str) -> None:
     sim.check()
 
 
-def test_who_comes_back_after_a_goodbye_disturbs_nobody() -> None:
-    sim = settled()
+def test_rejoin_after_a_graceful_leave_is_not_a_fault() -> None:
+    sim = running_cluster()
     sim["n2"].leave()
     sim.run(5.0)
     sim["n2"].restart()
@@ -128,13 +128,13 @@ def test_who_comes_back_after_a_goodbye_disturbs_nobody() -> None:
     sim.check()
 
 
-def test_a_core_that_agrees_has_told_each_other_everything() -> None:
-    """Said while nobody could hear it, and repaired when that is over."""
+def test_converged_core_has_delivered_all_broadcasts() -> None:
+    """Broadcast from an isolated node, and expect a retransmission after the network heals."""
     steps = (
         Step(5.0, "sever", {"name": "c", "shape": "isolate", "nodes": ["n1", "n0", "n2"]}),
         Step(6.0, "broadcast", {"node": "n1", "topic": "t", "payload": "what is lost?"}),
         Step(6.0, "set_tags", {"node": "n1", "tags": {"zone": "b"}}),
     )
-    outcome = play(Plan(nodes=3, seconds=30.0, seed=CORE_OF_ALL, settle=60.0, steps=steps))
+    outcome = play(Plan(nodes=3, seconds=30.0, seed=FULL_CORE_SEED, settle=60.0, steps=steps))
     assert outcome.violations == ()
     assert outcome.simulation.unheard() == []

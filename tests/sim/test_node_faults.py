@@ -1,4 +1,4 @@
-"""What befalls single machines: their disks, clocks, processors and addresses."""
+"""Tests for the faults of individual hosts: disks, clocks, CPUs and addresses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def converged(sim: Simulation) -> bool:
     return sim.converged()
 
 
-def formed(nodes: int = 3, seed: int = 7) -> Simulation:
+def converged_cluster(nodes: int = 3, seed: int = 7) -> Simulation:
     sim = Simulation(nodes=nodes, seed=seed, keep=True)
     sim.run_until(converged, timeout=60.0)
     return sim
@@ -29,30 +29,30 @@ def kinds(sim: Simulation) -> list[Kind]:
 # Disks.
 
 
-def test_a_node_whose_disk_does_not_sync_stops_and_comes_back_when_it_does() -> None:
-    sim = formed()
+def test_node_stops_on_a_sync_error_and_restarts_once_the_disk_is_healthy() -> None:
+    sim = converged_cluster()
     sim["n1"].disk(error=1.0)
     sim.run(1.0)
-    assert sim["n1"].running  # nothing was to be saved
+    assert sim["n1"].running  # The node has not written anything yet.
     sim["n1"].set("s").add("x")
     sim.run(0.1)
     assert not sim["n1"].running
     assert sim["n1"].trouble == "the disk does not sync"
     assert sim.befell["halt"] == kinds(sim).count(Kind.HALT) == 1
-    with pytest.raises(SimError, match="n1 does not run: the disk does not sync"):
+    with pytest.raises(SimError, match="n1 is not running: the disk does not sync"):
         sim["n1"].members()
     sim.run(30.0)
     assert sim["n0"].members()["n1"] == "failed"
     sim["n1"].restart()
-    assert not sim["n1"].running  # a process saves its boot before anything else
+    assert not sim["n1"].running  # The first write at startup saves the new epoch.
     sim["n1"].disk()
     sim["n1"].restart()
     assert sim["n1"].trouble == ""
     sim.run_until(converged, timeout=60.0)
 
 
-def test_a_node_whose_disk_is_full_stops_and_keeps_what_it_had_saved() -> None:
-    sim = formed()
+def test_node_stops_on_a_full_disk_and_keeps_its_saved_data() -> None:
+    sim = converged_cluster()
     sim["n1"].set("s").add("saved")
     sim.run(1.0)
     sim["n1"].disk(capacity=2000)
@@ -67,10 +67,10 @@ def test_a_node_whose_disk_is_full_stops_and_keeps_what_it_had_saved() -> None:
     assert "saved" in sim["n1"].set("s")
 
 
-def test_a_slow_disk_loses_what_a_usual_one_had_saved() -> None:
+def test_slow_disk_loses_a_write_that_a_normal_disk_keeps() -> None:
     kept = []
     for sync in (0.25, 30.0):
-        sim = formed()
+        sim = converged_cluster()
         sim.run(30.0)
         sim["n1"].disk(sync=sync)
         sim.partition({"n1"})
@@ -83,8 +83,8 @@ def test_a_slow_disk_loses_what_a_usual_one_had_saved() -> None:
     assert kept == [True, False]
 
 
-def test_a_disk_that_is_rarely_torn_keeps_what_was_not_synced() -> None:
-    sim = formed()
+def test_disk_without_torn_writes_keeps_unsynced_data() -> None:
+    sim = converged_cluster()
     sim["n1"].disk(sync=30.0, torn=0.0)
     sim.partition({"n1"})
     sim["n1"].set("s").add("x")
@@ -94,11 +94,11 @@ def test_a_disk_that_is_rarely_torn_keeps_what_was_not_synced() -> None:
     assert "x" in sim["n1"].set("s")
 
 
-def test_bits_rot_unseen_until_a_process_starts_from_them() -> None:
-    """It starts from wrong data, or does not start and says why; a wiped disk helps."""
+def test_bit_rot_is_detected_only_at_startup() -> None:
+    """Check that a node reports the corruption at startup, and recovers with an empty disk."""
     outcomes = set()
     for seed in range(12):
-        sim = formed(seed=seed)
+        sim = converged_cluster(seed=seed)
         sim["n1"].map("config")["key"] = "value"
         sim.run(2.0)
         assert sim["n1"].rot(records=100) > 3
@@ -114,8 +114,8 @@ def test_bits_rot_unseen_until_a_process_starts_from_them() -> None:
     assert "its disk is damaged" in outcomes
 
 
-def test_a_node_comes_back_with_an_old_disk() -> None:
-    sim = formed()
+def test_node_recovers_from_an_old_disk() -> None:
+    sim = converged_cluster()
     sim["n1"].set("s").add("early")
     sim.run(2.0)
     old = sim["n1"].snapshot()
@@ -132,8 +132,8 @@ def test_a_node_comes_back_with_an_old_disk() -> None:
     assert Kind.RESTORE in kinds(sim)
 
 
-def test_a_node_comes_up_with_a_clone_of_the_disk_of_another() -> None:
-    sim = formed()
+def test_node_starts_from_a_cloned_disk() -> None:
+    sim = converged_cluster()
     sim["n2"].set("s").add("from n2")
     sim.run(2.0)
     sim["n1"].crash()
@@ -143,15 +143,16 @@ def test_a_node_comes_up_with_a_clone_of_the_disk_of_another() -> None:
     [first, second] = [sim._world.hosts[index].peer for index in (1, 2)]
     assert first is not None
     assert second is not None
-    assert first.id == second.id  # two members with one identity: what the protocols make of it
+    # Two members now have the same identity, which the protocols must resolve.
+    assert first.id == second.id
 
 
 # Clocks.
 
 
 @pytest.mark.parametrize("rate", [0.05, -0.05])
-def test_drifting_clocks_fail_nobody_while_they_drift_little(rate: float) -> None:
-    sim = formed()
+def test_small_clock_drift_causes_no_failures(rate: float) -> None:
+    sim = converged_cluster()
     sim["n1"].drift(rate)
     sim["n1"].map("config")["key"] = "value"
     sim.run(60.0)
@@ -160,9 +161,9 @@ def test_drifting_clocks_fail_nobody_while_they_drift_little(rate: float) -> Non
     sim.check()
 
 
-def test_a_fast_clock_acts_sooner() -> None:
+def test_fast_clock_fires_timers_more_often() -> None:
     def wakes(rate: float) -> int:
-        sim = formed()
+        sim = converged_cluster()
         before = len(sim.log)
         sim["n1"].drift(rate)
         sim.run(20.0)
@@ -171,8 +172,8 @@ def test_a_fast_clock_acts_sooner() -> None:
     assert wakes(-0.5) < wakes(0.0) / 1.5 < wakes(0.0) * 1.5 < wakes(3.0)
 
 
-def test_a_clock_that_begins_to_run_fast_is_due_sooner_at_once() -> None:
-    sim = formed()
+def test_increased_drift_reschedules_the_pending_timer() -> None:
+    sim = converged_cluster()
     host = sim._world.hosts[1]
     before = host.due
     sim["n1"].drift(9.0)
@@ -181,8 +182,8 @@ def test_a_clock_that_begins_to_run_fast_is_due_sooner_at_once() -> None:
     assert sim._world.queue.now <= host.due < before
 
 
-def test_a_jump_of_the_monotonic_clock_makes_everything_due_that_was_to_come() -> None:
-    sim = formed()
+def test_monotonic_jump_fires_pending_timers() -> None:
+    sim = converged_cluster()
     sim.run(5.0)
     before = len(sim.log)
     sim["n1"].jump(3600.0, monotonic=True)
@@ -194,8 +195,8 @@ def test_a_jump_of_the_monotonic_clock_makes_everything_due_that_was_to_come() -
 
 
 @pytest.mark.parametrize("seconds", [86_400.0, -86_400.0])
-def test_a_jump_of_the_wall_clock_locks_no_key(seconds: float) -> None:
-    sim = formed()
+def test_wall_clock_jump_does_not_block_later_writes(seconds: float) -> None:
+    sim = converged_cluster()
     sim["n1"].jump(seconds)
     for name in ("n1", "n2", "n1"):
         sim[name].map("config")["theme"] = name
@@ -207,11 +208,11 @@ def test_a_jump_of_the_wall_clock_locks_no_key(seconds: float) -> None:
     sim.check()
 
 
-# Processors.
+# CPUs.
 
 
-def test_a_slow_process_answers_late_and_in_order() -> None:
-    sim = formed(nodes=2)
+def test_slow_process_responds_late_but_stays_alive() -> None:
+    sim = converged_cluster(nodes=2)
     sim.run(10.0)
     sim["n1"].slow(0.05)
     sim["n0"].set("s").add("x")
@@ -225,8 +226,8 @@ def test_a_slow_process_answers_late_and_in_order() -> None:
     sim.check()
 
 
-def test_a_process_that_is_too_slow_loses_datagrams_and_is_found_wanting() -> None:
-    sim = formed(nodes=5)
+def test_overloaded_process_drops_datagrams_and_is_suspected() -> None:
+    sim = converged_cluster(nodes=5)
     sim["n1"].slow(3.0, inbox=4)
     sim.run(60.0)
     assert sim.befell["inbox full"] > 0
@@ -237,8 +238,8 @@ def test_a_process_that_is_too_slow_loses_datagrams_and_is_found_wanting() -> No
     sim.check()
 
 
-def test_a_slow_process_that_pauses_crashes_and_restarts_goes_on() -> None:
-    sim = formed(nodes=3)
+def test_slow_process_recovers_from_pauses_and_restarts() -> None:
+    sim = converged_cluster(nodes=3)
     sim["n1"].slow(0.02)
     for seconds in (0.001, 0.01, 0.02, 0.03, 1.0):
         sim["n1"].pause()
@@ -255,12 +256,13 @@ def test_a_slow_process_that_pauses_crashes_and_restarts_goes_on() -> None:
     assert sim["n0"].members()["n1"] == "left"
 
 
-def test_a_slow_process_whose_neighbours_are_gone_still_notices_that() -> None:
-    sim = formed(nodes=2)
+def test_slow_process_detects_failures_without_incoming_traffic() -> None:
+    sim = converged_cluster(nodes=2)
     sim["n1"].slow(0.01)
     sim.partition({"n0"}, {"n1"})
     sim.run(0.5)
-    sim["n1"].pause()  # nothing waits for it when it goes on, but its alarms
+    # The inbox is empty on resume, so only the timer can keep the process going.
+    sim["n1"].pause()
     sim["n1"].resume()
     sim.run(60.0)
     assert sim["n1"].members()["n0"] == "failed"
@@ -269,8 +271,8 @@ def test_a_slow_process_whose_neighbours_are_gone_still_notices_that() -> None:
 # Addresses.
 
 
-def test_a_nat_that_rebinds_costs_the_answers_under_way_and_nobody() -> None:
-    sim = formed()
+def test_nat_rebinding_causes_no_failures() -> None:
+    sim = converged_cluster()
     for _ in range(10):
         sim["n1"].rebind()
         sim.run(3.0)
@@ -282,21 +284,22 @@ def test_a_nat_that_rebinds_costs_the_answers_under_way_and_nobody() -> None:
     sim.check()
 
 
-def test_answers_to_an_address_that_a_nat_has_forgotten_are_lost() -> None:
-    sim = formed(nodes=2)
+def test_replies_to_an_expired_nat_address_are_lost() -> None:
+    sim = converged_cluster(nodes=2)
     sim.link("n1", "n0", delay=0.2)
     sim["n1"].rebind()
     before = len(sim.log)
     for _ in range(50):
         sim.run(0.1)
-        sim["n1"].rebind()  # before the answer to what it sent meanwhile is under way
+        # Rebind again before the replies to the previous address are sent.
+        sim["n1"].rebind()
     lost = [record for record in sim.log[before:] if record.kind is Kind.LOSE]
     assert lost
     assert {(record.node, record.peer) for record in lost} == {(0, NOBODY)}
 
 
-def test_nobody_calls_a_node_behind_a_nat_that_does_not_forward_until_it_does() -> None:
-    sim = formed()
+def test_node_behind_a_nat_is_unreachable_until_its_address_is_forwarded() -> None:
+    sim = converged_cluster()
     sim["n1"].rebind(forwarded=False)
     sim["n0"].set("s").add("x")
     sim.run(60.0)
@@ -309,7 +312,7 @@ def test_nobody_calls_a_node_behind_a_nat_that_does_not_forward_until_it_does() 
     assert sim.converged()
 
 
-def test_a_network_of_nats_works() -> None:
+def test_cluster_converges_with_frequent_nat_rebinding() -> None:
     sim = Simulation(nodes=4, seed=3, faults=Faults(rebind=0.2))
     sim.run(5.0)
     sim["n1"].set("s").add("x")
@@ -317,7 +320,7 @@ def test_a_network_of_nats_works() -> None:
     assert sim.befell["rebound"] > 10
 
 
-# The whole network, through whole members.
+# Network faults, tested with complete clusters.
 
 
 @pytest.mark.parametrize(
@@ -336,7 +339,7 @@ def test_a_network_of_nats_works() -> None:
     ],
     ids=lambda faults: next(k for k in faults.__slots__ if getattr(faults, k) not in (0, 0.0005)),
 )
-def test_members_agree_over_a_network_with_one_more_fault(faults: Faults) -> None:
+def test_cluster_converges_under_each_network_fault(faults: Faults) -> None:
     def run() -> Simulation:
         sim = Simulation(nodes=4, seed=5, faults=faults)
         sim.run(5.0)
@@ -351,8 +354,8 @@ def test_members_agree_over_a_network_with_one_more_fault(faults: Faults) -> Non
     assert first["n0"].set("s").value == {"n0", "n1", "n2", "n3"}
 
 
-def test_a_link_may_have_any_fault_and_only_its_own_direction_has_it() -> None:
-    sim = formed(nodes=2)
+def test_link_fault_applies_only_to_its_direction() -> None:
+    sim = converged_cluster(nodes=2)
     sim.link("n0", "n1", send_error=1.0)
     sim["n1"].set("s").add("arrives")
     sim["n0"].set("s").add("is lost")
@@ -364,9 +367,9 @@ def test_a_link_may_have_any_fault_and_only_its_own_direction_has_it() -> None:
     sim.run_until(converged, timeout=60.0)
 
 
-# One switch does not shift the others, and bad input is refused.
+# Determinism and input validation.
 
-MACHINE: list[Callable[[Simulation], object]] = [
+FAULT_INJECTORS: list[Callable[[Simulation], object]] = [
     lambda sim: sim["n1"].disk(error=0.5),
     lambda sim: sim["n1"].disk(sync=3.0, torn=0.3),
     lambda sim: sim["n1"].rot(2),
@@ -379,23 +382,23 @@ MACHINE: list[Callable[[Simulation], object]] = [
 ]
 
 
-@pytest.mark.parametrize("number", range(len(MACHINE)))
-def test_every_fault_is_in_the_trace_and_comes_again_exactly(number: int) -> None:
+@pytest.mark.parametrize("number", range(len(FAULT_INJECTORS)))
+def test_every_fault_is_traced_and_reproducible(number: int) -> None:
     def run(*acts: Callable[[Simulation], object]) -> str:
-        sim = formed()
+        sim = converged_cluster()
         for act in acts:
             act(sim)
         sim["n1"].set("s").add("x")
         sim.run(10.0)
         return sim.trace_hash
 
-    assert run(MACHINE[number]) == run(MACHINE[number]) != run()
+    assert run(FAULT_INJECTORS[number]) == run(FAULT_INJECTORS[number]) != run()
 
 
 @pytest.mark.parametrize(
-    ("act", "words"),
+    ("act", "message"),
     [
-        (lambda n: n.disk(size=3), "no 'size'"),
+        (lambda n: n.disk(size=3), "unknown disk setting 'size'"),
         (lambda n: n.disk(torn=2), "torn"),
         (lambda n: n.disk(sync=-1), "sync"),
         (lambda n: n.rot(0), "records"),
@@ -403,38 +406,38 @@ def test_every_fault_is_in_the_trace_and_comes_again_exactly(number: int) -> Non
         (lambda n: n.drift(-1), "drift"),
         (lambda n: n.drift("fast"), "drift"),
         (lambda n: n.jump(None), "jump"),
-        (lambda n: n.jump(-1, monotonic=True), "never goes back"),
+        (lambda n: n.jump(-1, monotonic=True), "cannot go backward"),
         (lambda n: n.slow(-1), "seconds"),
         (lambda n: n.slow(1, inbox=0), "inbox"),
         (lambda n: n.restart(), "is running"),
     ],
 )
-def test_what_cannot_befall_a_machine_is_refused_and_changes_nothing(act: Any, words: str) -> None:
-    sim = formed()
+def test_invalid_host_fault_is_rejected_without_effect(act: Any, message: str) -> None:
+    sim = converged_cluster()
     before = sim.trace_hash
-    with pytest.raises(SimError, match=words):
+    with pytest.raises(SimError, match=message):
         act(sim["n1"])
     assert sim.trace_hash == before
 
 
-def test_a_restart_wants_one_disk_and_a_link_known_faults() -> None:
-    sim = formed()
+def test_conflicting_restart_options_and_invalid_link_faults_are_rejected() -> None:
+    sim = converged_cluster()
     snapshot = sim["n1"].snapshot()
     sim["n1"].crash()
     before = sim.trace_hash
-    with pytest.raises(SimError, match="not from both"):
+    with pytest.raises(SimError, match="both lose_disk and a snapshot"):
         sim["n1"].restart(lose_disk=True, disk=snapshot)
     with pytest.raises(SimError, match="snapshot"):
         sim["n1"].restart(disk={})  # type: ignore[arg-type]
-    with pytest.raises(SimError, match="no 'los'"):
+    with pytest.raises(SimError, match="unknown link fault 'los'"):
         sim.link("n0", "n1", los=0.5)
     with pytest.raises(SimError, match="mtu"):
         sim.link("n0", "n1", mtu=-5)
     assert sim.trace_hash == before
 
 
-def test_what_befalls_a_machine_may_befall_it_while_nobody_runs_there() -> None:
-    sim = formed()
+def test_host_faults_can_be_injected_while_the_node_is_down() -> None:
+    sim = converged_cluster()
     sim["n1"].crash()
     sim["n1"].rot()
     sim["n1"].jump(3600.0)

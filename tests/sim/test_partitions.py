@@ -1,4 +1,4 @@
-"""The shapes of partitions, and cuts that are healed alone."""
+"""Tests for partition shapes and for cuts that heal independently."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ def pairs(cut: Any) -> set[str]:
     return {source + other for source, others in cut.items() for other in others}
 
 
-def both(*ways: str) -> set[str]:
-    return {way for each in ways for way in (each, each[::-1])}
+def both(*links: str) -> set[str]:
+    return {link for each in links for link in (each, each[::-1])}
 
 
-def test_a_grudge_is_made_of_directed_pairs() -> None:
+def test_grudge_consists_of_directed_pairs() -> None:
     assert pairs(grudge([("a", "b"), ("a", "c"), ("c", "b")])) == {"ab", "ac", "cb"}
 
 
-def test_the_usual_shapes() -> None:
+def test_shapes_block_the_expected_links() -> None:
     names = list("abcde")
     assert pairs(halves(names)) == both("ac", "ad", "ae", "bc", "bd", "be")
     assert pairs(isolate(names)) == both("ab", "ac", "ad", "ae")
@@ -46,7 +46,7 @@ def test_the_usual_shapes() -> None:
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 6, 7])
-def test_in_a_ring_everybody_hears_a_majority_and_no_two_the_same(count: int) -> None:
+def test_ring_gives_every_node_a_different_majority(count: int) -> None:
     names = LETTERS[:count]
     cut = ring(names)
     reaches = {name: frozenset(names) - cut[name] for name in names}
@@ -59,19 +59,19 @@ def test_in_a_ring_everybody_hears_a_majority_and_no_two_the_same(count: int) ->
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("count", [2, 3, 9])
-def test_every_shape_is_a_cut_of_any_number(shape: str, count: int) -> None:
+def test_every_shape_is_valid_for_any_cluster_size(shape: str, count: int) -> None:
     sim = Simulation(nodes=count)
     sim.cut(SHAPES[shape]([node.name for node in sim.nodes]))
 
 
-def formed() -> Simulation:
+def converged_cluster() -> Simulation:
     sim = Simulation(nodes=5, seed=7)
     sim.run_until(lambda s: s.converged(), timeout=30.0)
     return sim
 
 
-def test_every_cut_is_healed_alone() -> None:
-    sim = formed()
+def test_cuts_heal_independently() -> None:
+    sim = converged_cluster()
     first = sim.cut(isolate(["n1", "n0", "n2", "n3", "n4"]))
     second = sim.cut(isolate(["n2", "n0", "n1", "n3", "n4"]))
     sim.partition({"n3"})
@@ -90,16 +90,16 @@ def test_every_cut_is_healed_alone() -> None:
     sim.check()
 
 
-def test_healing_a_cut_leaves_the_partition() -> None:
-    sim = formed()
+def test_healing_a_cut_leaves_the_partition_in_place() -> None:
+    sim = converged_cluster()
     sim.partition({"n0"})
     sim.cut([("n1", "n2")]).heal()
     sim.run(30.0)
     assert sim["n1"].members()["n0"] == "failed"
 
 
-def test_a_cut_goes_one_way() -> None:
-    sim = formed()
+def test_cut_is_directed() -> None:
+    sim = converged_cluster()
     sim.cut(mute(NAMES))
     sim["n0"].set("s").add("unheard")
     sim["n1"].set("s").add("heard")
@@ -108,16 +108,16 @@ def test_a_cut_goes_one_way() -> None:
     assert "unheard" not in sim["n1"].set("s")
 
 
-def test_a_bridge_carries_data_between_halves_that_do_not_reach_each_other() -> None:
-    sim = formed()
+def test_bridge_carries_data_between_disconnected_halves() -> None:
+    sim = converged_cluster()
     sim.cut(bridge(NAMES))
     sim["n1"].set("s").add("x")
     sim.run_until(lambda s: "x" in s["n4"].set("s"), timeout=30.0)
     sim.check()
 
 
-def test_a_cut_flaps() -> None:
-    sim = formed()
+def test_flapping_cut_alternates_between_blocked_and_open() -> None:
+    sim = converged_cluster()
     sim.cut(isolate(NAMES), flap=2.0)
     seen = []
     for _ in range(8):
@@ -130,8 +130,8 @@ def test_a_cut_flaps() -> None:
     sim.check()
 
 
-def test_a_cut_replaces_the_one_of_its_name() -> None:
-    sim = formed()
+def test_cut_replaces_the_cut_with_the_same_name() -> None:
+    sim = converged_cluster()
     first = sim.cut([("n0", "n1")], name="a")
     second = sim.cut([("n0", "n2")], name="a")
     assert (first.active, second.active) == (False, True)
@@ -143,7 +143,7 @@ def test_a_cut_replaces_the_one_of_its_name() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cut", "words"),
+    ("cut", "message"),
     [
         ([("n0", "n9")], "no node 'n9'"),
         ([("n0", "n0")], "between two nodes"),
@@ -156,10 +156,10 @@ def test_a_cut_replaces_the_one_of_its_name() -> None:
         ([(["n0"], "n1")], "no node"),
     ],
 )
-def test_impossible_cuts_are_refused_and_change_nothing(cut: Any, words: str) -> None:
+def test_invalid_cut_is_rejected_without_effect(cut: Any, message: str) -> None:
     sim = Simulation(nodes=3)
     before = sim.trace_hash
-    with pytest.raises(SimError, match=words):
+    with pytest.raises(SimError, match=message):
         sim.cut(cut)
     with pytest.raises(SimError, match="flap"):
         sim.cut([("n0", "n1")], flap=-1.0)
@@ -167,16 +167,16 @@ def test_impossible_cuts_are_refused_and_change_nothing(cut: Any, words: str) ->
     assert not sim.cuts
 
 
-def test_a_cut_without_a_name_takes_nobodys() -> None:
-    sim = formed()
+def test_generated_cut_name_does_not_collide() -> None:
+    sim = converged_cluster()
     named = sim.cut([("n0", "n1")], name="cut 1")
-    mine = sim.cut([("n1", "n2")])
+    unnamed = sim.cut([("n1", "n2")])
     assert named.active
-    assert mine.active
+    assert unnamed.active
     assert len(sim.cuts) == 2
 
 
 @pytest.mark.parametrize("group", [3, None, [["n0"]], [3]])
-def test_what_is_no_group_is_refused(group: Any) -> None:
+def test_invalid_group_is_rejected(group: Any) -> None:
     with pytest.raises(SimError):
-        formed().partition(["n0"], group)
+        converged_cluster().partition(["n0"], group)

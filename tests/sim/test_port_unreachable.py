@@ -1,4 +1,4 @@
-"""Refusals in the simulator: a host answers for its missing process, if anybody lets it."""
+"""Tests for simulated ICMP port unreachable errors, which a host sends when it has no process."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ from coterie.sim.search.fault_classes import WEATHER
 DELAY = 500_000
 
 
-def formed(nodes: int = 4, faults: Faults | None = None) -> Simulation:
+def converged_cluster(nodes: int = 4, faults: Faults | None = None) -> Simulation:
     sim = Simulation(nodes=nodes, seed=7, faults=faults, keep=True)
     sim.run_until(lambda s: s.converged(), timeout=60.0)
     return sim
 
 
-def bounced(sim: Simulation, node: int | None = None) -> list[Record]:
+def icmp_errors(sim: Simulation, node: int | None = None) -> list[Record]:
     return [r for r in sim.log if r.kind is Kind.BOUNCE and node in (None, r.node)]
 
 
-def refused(sim: Simulation) -> list[Record]:
+def refused_datagrams(sim: Simulation) -> list[Record]:
     return [record for record in sim.log if record.kind is Kind.REFUSE]
 
 
-def test_a_host_that_is_up_refuses_for_a_process_that_crashed() -> None:
-    sim = formed()
+def test_host_returns_icmp_errors_for_a_crashed_process() -> None:
+    sim = converged_cluster()
     sim["n3"].crash()
     sim.run(1.5)
-    assert len(bounced(sim)) == len(refused(sim)) > 0
-    for refusal, answer in zip(refused(sim), bounced(sim), strict=True):
+    assert len(icmp_errors(sim)) == len(refused_datagrams(sim)) > 0
+    for refusal, answer in zip(refused_datagrams(sim), icmp_errors(sim), strict=True):
         assert (answer.node, answer.peer) == (refusal.peer, refusal.node)
         assert answer.at == refusal.at + DELAY
         assert answer.payload == refusal.payload[:QUOTED]
@@ -47,63 +47,63 @@ def test_a_host_that_is_up_refuses_for_a_process_that_crashed() -> None:
 
 
 @pytest.mark.parametrize("silent", [0.0, 1.0])
-def test_members_ask_the_others_as_soon_as_a_probe_is_refused(silent: float) -> None:
-    sim = formed(faults=Faults(silent=silent))
+def test_icmp_error_triggers_indirect_probes_immediately(silent: float) -> None:
+    sim = converged_cluster(faults=Faults(silent=silent))
     sim["n3"].crash()
     sim.run(3.0)
-    heard = {(r.peer, r.at) for r in sim.log if r.kind is Kind.DELIVER}
-    hurried = [r for r in refused(sim) if (r.peer, r.at + 2 * DELAY) in heard]
-    assert bool(hurried) == (not silent)
+    deliveries = {(r.peer, r.at) for r in sim.log if r.kind is Kind.DELIVER}
+    followed_up = [r for r in refused_datagrams(sim) if (r.peer, r.at + 2 * DELAY) in deliveries]
+    assert bool(followed_up) == (not silent)
 
 
-def test_a_host_without_power_is_silent() -> None:
-    sim = formed()
+def test_host_without_power_sends_no_icmp_errors() -> None:
+    sim = converged_cluster()
     sim["n3"].crash(power=True)
     sim.run(10.0)
-    assert bounced(sim) == []
+    assert icmp_errors(sim) == []
     assert any(isinstance(event, MemberFailed) for _, _, event in sim.events)
 
 
-def test_a_paused_process_is_silent() -> None:
-    sim = formed()
+def test_paused_process_causes_no_icmp_errors() -> None:
+    sim = converged_cluster()
     sim["n3"].pause()
     sim.run(10.0)
-    assert bounced(sim) == refused(sim) == []
+    assert icmp_errors(sim) == refused_datagrams(sim) == []
 
 
-def test_firewalls_keep_refusals_back() -> None:
-    sim = formed(faults=Faults(silent=1.0))
+def test_firewall_drops_icmp_errors() -> None:
+    sim = converged_cluster(faults=Faults(silent=1.0))
     sim["n3"].crash()
     sim.run(3.0)
-    assert bounced(sim) == []
-    assert sim.befell["silent"] == len(refused(sim)) > 0
+    assert icmp_errors(sim) == []
+    assert sim.befell["silent"] == len(refused_datagrams(sim)) > 0
 
 
-def test_a_firewall_stands_in_one_direction() -> None:
-    sim = formed()
+def test_firewall_applies_to_one_direction() -> None:
+    sim = converged_cluster()
     sim.link("n3", "n0", silent=1.0)
     sim["n3"].crash()
     sim.run(8.0)
-    assert bounced(sim, 0) == []
-    assert bounced(sim, 1)
+    assert icmp_errors(sim, 0) == []
+    assert icmp_errors(sim, 1)
 
 
-def test_a_cut_of_the_way_back_cuts_refusals() -> None:
-    sim = formed()
+def test_cut_of_the_return_path_drops_icmp_errors() -> None:
+    sim = converged_cluster()
     sim["n3"].crash()
     sim.cut({("n3", f"n{index}") for index in range(3)})
     sim.run(3.0)
-    assert bounced(sim) == []
-    assert sim.befell["refusal lost"] == len(refused(sim)) > 0
+    assert icmp_errors(sim) == []
+    assert sim.befell["refusal lost"] == len(refused_datagrams(sim)) > 0
 
 
 @pytest.mark.parametrize("refuses", [True, False])
-def test_a_cut_may_refuse(refuses: bool) -> None:
-    sim = formed()
+def test_cut_returns_icmp_errors_only_if_it_refuses(refuses: bool) -> None:
+    sim = converged_cluster()
     sim.cut(isolate(["n3", "n0", "n1", "n2"]), refuses=refuses)
     sim.run(3.0)
     cut_off = [r for r in sim.log if r.kind is Kind.LOSE]
-    answers = [(r.node, r.peer, r.payload) for r in bounced(sim)]
+    answers = [(r.node, r.peer, r.payload) for r in icmp_errors(sim)]
     assert cut_off
     assert answers == [(r.node, r.peer, r.payload[:QUOTED]) for r in cut_off if refuses]
 
@@ -119,22 +119,22 @@ def test_a_cut_may_refuse(refuses: bool) -> None:
         ),
     ],
 )
-def test_a_firewall_that_refuses_makes_no_second_majority(
+def test_rejecting_firewall_does_not_create_a_second_majority(
     installed_in: float, one_way: bool
 ) -> None:
-    """However its rules come into force, one after the other."""
+    """Install the firewall rules one at a time, in random order."""
     names = [f"n{index}" for index in range(7)]
-    sim = formed(nodes=7)
+    sim = converged_cluster(nodes=7)
     sim.run(8.0)
     sides = [names[:3], names[3:]]
     for few, many in (sides, sides[::-1]) if one_way else [sides]:
-        ways = [
-            way for a in few for b in many for way in ([(a, b)] if one_way else [(a, b), (b, a)])
+        links = [
+            link for a in few for b in many for link in ([(a, b)] if one_way else [(a, b), (b, a)])
         ]
-        stream(1, "the order of rules").shuffle(ways)
-        for place, way in enumerate(ways):
-            at = sim.now + installed_in * place / len(ways)
-            sim.at(at, lambda sim, way=way: sim.cut([way], refuses=True))
+        stream(1, "the order of rules").shuffle(links)
+        for position, link in enumerate(links):
+            at = sim.now + installed_in * position / len(links)
+            sim.at(at, lambda sim, link=link: sim.cut([link], refuses=True))
         sim.run(60.0)
         views = [host.peer.quorum for host in sim._world.hosts if host.peer]
         assert [view.state for view in views] == ["minority"] * 3 + ["majority"] * 4
@@ -144,88 +144,88 @@ def test_a_firewall_that_refuses_makes_no_second_majority(
         assert {host.peer.quorum.expected for host in sim._world.hosts if host.peer} == {7}
 
 
-def test_an_address_that_nobody_has_any_more_gets_no_refusal() -> None:
-    sim = formed(nodes=2)
+def test_icmp_error_to_an_expired_address_is_lost() -> None:
+    sim = converged_cluster(nodes=2)
     sim["n1"].crash()
     sim["n0"].set("s").add("x")
     sim.run(0.0001)
-    sim["n0"].rebind(forwarded=False)  # while what it sent is on its way
+    sim["n0"].rebind(forwarded=False)  # The datagram from n0 is still in flight.
     sim.run(0.01)
-    assert refused(sim)
-    assert bounced(sim) == []
+    assert refused_datagrams(sim)
+    assert icmp_errors(sim) == []
 
 
 @pytest.mark.parametrize("stop", ["pause", "slow"])
-def test_refusals_wait_in_the_inbox_of_a_process_that_is_busy(stop: str) -> None:
-    sim = formed(nodes=2)
+def test_icmp_errors_wait_in_the_inbox_of_a_busy_process(stop: str) -> None:
+    sim = converged_cluster(nodes=2)
     sim["n1"].crash()
     sim["n0"].set("s").add("x")
-    sim.run(0.0002)  # the datagram is on its way
+    sim.run(0.0002)  # The datagram is still in flight.
     if stop == "pause":
         sim["n0"].pause()
     else:
         sim["n0"].slow(5.0)
     sim.run(0.01)
     host = sim._world.hosts[0]
-    assert len(bounced(sim, 0)) >= 1
-    assert [source for _, source, _ in host.inbox] == [None] * len(bounced(sim, 0))
+    assert len(icmp_errors(sim, 0)) >= 1
+    assert [source for _, source, _ in host.inbox] == [None] * len(icmp_errors(sim, 0))
     if stop == "pause":
         sim["n0"].resume()
         assert not host.inbox
         assert host.peer is not None
-        assert host.peer.statistics().dropped == {"refusal unknown": len(bounced(sim, 0))}
+        assert host.peer.statistics().dropped == {"refusal unknown": len(icmp_errors(sim, 0))}
 
 
-def test_an_inbox_that_is_full_takes_no_refusals() -> None:
-    sim = formed(nodes=2)
+def test_full_inbox_drops_icmp_errors() -> None:
+    sim = converged_cluster(nodes=2)
     sim["n1"].crash()
     sim["n0"].set("s").add("x")
     sim.run(0.0002)
     sim["n0"].slow(5.0, inbox=1)
     sim._world.hosts[0].inbox.append((b"", sim._world.hosts[1].address, 0))
     sim.run(0.01)
-    assert refused(sim)
-    assert bounced(sim) == []
+    assert refused_datagrams(sim)
+    assert icmp_errors(sim) == []
 
 
-def test_it_is_the_same_run_again() -> None:
-    def play() -> str:
-        sim = formed(faults=Faults(loss=0.1, silent=0.3, jitter=0.01))
+def test_run_with_icmp_errors_is_deterministic() -> None:
+    def trace_hash() -> str:
+        sim = converged_cluster(faults=Faults(loss=0.1, silent=0.3, jitter=0.01))
         sim["n1"].crash()
         sim.run(20.0)
         sim["n1"].restart()
         sim.run(20.0)
         return sim.trace_hash
 
-    assert play() == play()
+    assert trace_hash() == trace_hash()
 
 
-# Chance.
+# Random faults.
 
 
-def delays(faults: Faults, count: int = 2000) -> list[int | None]:
+def icmp_delays(faults: Faults, count: int = 2000) -> list[int | None]:
     network = Network(2, 3, faults)
     return [network.refuse(0, 1, 0) for _ in range(count)]
 
 
 @pytest.mark.parametrize("faults", [Faults(silent=0.3), Faults(loss=0.3)])
-def test_each_refusal_has_its_own_luck(faults: Faults) -> None:
-    share = delays(faults).count(None) / 2000
-    assert 0.25 < share < 0.35
-    assert set(delays(Faults())) == {DELAY}
+def test_icmp_errors_are_lost_at_the_configured_rate(faults: Faults) -> None:
+    fraction = icmp_delays(faults).count(None) / 2000
+    assert 0.25 < fraction < 0.35
+    assert set(icmp_delays(Faults())) == {DELAY}
 
 
-def test_refusals_take_as_long_as_datagrams_do() -> None:
-    late = [takes for takes in delays(Faults(jitter=0.01)) if takes is not None]
+def test_icmp_errors_are_subject_to_jitter() -> None:
+    late = [delay for delay in icmp_delays(Faults(jitter=0.01)) if delay is not None]
     assert len(late) == 2000
     assert DELAY <= min(late) < max(late) < DELAY + 10_000_000
     assert len(set(late)) > 1900
 
 
-def test_refusals_do_not_shift_the_luck_of_datagrams() -> None:
+def test_icmp_errors_do_not_change_the_outcomes_of_datagrams() -> None:
     faults = Faults(loss=0.5, burst=0.05, silent=0.5)
 
-    def carried(*, refusals: bool) -> list[bool]:
+    def deliveries(*, refusals: bool) -> list[bool]:
         network = Network(2, 3, faults)
         seen = []
         for _ in range(500):
@@ -234,10 +234,10 @@ def test_refusals_do_not_shift_the_luck_of_datagrams() -> None:
                 network.refuse(0, 1, 0)
         return seen
 
-    assert carried(refusals=True) == carried(refusals=False)
+    assert deliveries(refusals=True) == deliveries(refusals=False)
 
 
-def test_firewalls_alone_are_no_bad_network() -> None:
+def test_firewall_alone_does_not_count_as_a_datagram_fault() -> None:
     assert not Faults(silent=1.0).chancy
     assert Link(1, (0, 1), Faults(silent=1.0)).refuse(Network(2, 1, Faults()).befell) is None
     network = Network(2, 1, Faults(silent=1.0))
@@ -245,17 +245,17 @@ def test_firewalls_alone_are_no_bad_network() -> None:
     assert network._links == {}
 
 
-def test_the_swarm_has_firewalls_whole_and_with_holes() -> None:
+def test_random_plans_use_complete_and_partial_firewalls() -> None:
     drawn = [WEATHER["firewalls"](stream(seed, "a test"))["silent"] for seed in range(50)]
     assert drawn.count(1.0) > 10
     assert len(set(drawn)) > 10
 
 
-# Whole nodes.
+# Complete nodes under trio.
 
 
 @pytest.mark.parametrize("silent", [0.0, 1.0])
-def test_whole_nodes_hear_of_refusals_too(silent: float) -> None:
+def test_complete_nodes_receive_icmp_errors(silent: float) -> None:
     async def main() -> None:
         async with SimulatedCluster(nodes=3, faults=Faults(silent=silent)) as cluster:
             await cluster.converged(timeout=30)
@@ -267,15 +267,15 @@ def test_whole_nodes_hear_of_refusals_too(silent: float) -> None:
     refusals = [r for r in outcome.log if r.kind is Kind.REFUSE and r.node == 2]
     answers = [r for r in outcome.log if r.kind is Kind.BOUNCE and r.peer == 2]
     assert refusals
-    heard = {(r.peer, r.at) for r in outcome.log if r.kind is Kind.DELIVER}
-    hurried = [r for r in refusals if (r.peer, r.at + 2 * DELAY) in heard]
-    assert bool(hurried) == (not silent)
+    deliveries = {(r.peer, r.at) for r in outcome.log if r.kind is Kind.DELIVER}
+    followed_up = [r for r in refusals if (r.peer, r.at + 2 * DELAY) in deliveries]
+    assert bool(followed_up) == (not silent)
     assert [(r.peer, r.at + DELAY) for r in refusals if not silent] == [
         (r.node, r.at) for r in answers
     ]
 
 
-def test_a_socket_in_memory_tells_of_errors_before_datagrams_as_a_real_one_does() -> None:
+def test_in_memory_socket_reports_errors_before_datagrams_like_a_real_socket() -> None:
     async def main() -> None:
         wire = Wire([address_of(0)], 1, Faults(), Trace())
         sock = wire.listen(0)

@@ -1,4 +1,4 @@
-"""The contract's simulator, promise by promise."""
+"""Tests for the public API of `Simulation`."""
 
 from __future__ import annotations
 
@@ -17,14 +17,13 @@ def converged(sim: Simulation) -> bool:
     return sim.converged()
 
 
-def formed(nodes: int = 5, seed: int = 7, faults: Faults | None = None) -> Simulation:
-    """A cluster whose members have met."""
+def converged_cluster(nodes: int = 5, seed: int = 7, faults: Faults | None = None) -> Simulation:
     sim = Simulation(nodes=nodes, seed=seed, faults=faults)
     sim.run_until(converged, timeout=30.0)
     return sim
 
 
-def test_the_example_of_the_contract_works_as_written() -> None:
+def test_documented_example_works() -> None:
     sim = Simulation(nodes=5, seed=7, faults=Faults(loss=0.05))
     sim.run(10.0)
     sim.partition({"n0", "n1"}, {"n2", "n3", "n4"})
@@ -40,7 +39,7 @@ def test_the_example_of_the_contract_works_as_written() -> None:
     assert len(sim.trace_hash) == 32
 
 
-def test_all_nodes_start_at_time_zero_and_find_each_other_through_n0() -> None:
+def test_nodes_start_at_time_zero_and_join_through_n0() -> None:
     sim = Simulation(nodes=4)
     assert sim.now == 0
     assert [node.name for node in sim.nodes] == ["n0", "n1", "n2", "n3"]
@@ -50,7 +49,7 @@ def test_all_nodes_start_at_time_zero_and_find_each_other_through_n0() -> None:
     assert sim["n3"].members() == dict.fromkeys(["n0", "n1", "n2", "n3"], "alive")
 
 
-def test_one_node_is_a_cluster() -> None:
+def test_single_node_cluster_converges() -> None:
     sim = Simulation(nodes=1)
     sim.run(5.0)
     assert sim.converged()
@@ -58,8 +57,8 @@ def test_one_node_is_a_cluster() -> None:
     sim.check()
 
 
-def test_data_goes_from_any_node_to_all() -> None:
-    sim = formed()
+def test_writes_from_any_node_reach_all_nodes() -> None:
+    sim = converged_cluster()
     for index, node in enumerate(sim.nodes):
         node.counter("visits").increment(index)
         node.set("online").add(node.name)
@@ -75,31 +74,31 @@ def test_data_goes_from_any_node_to_all() -> None:
     assert len({node.digest() for node in sim.nodes}) == 1
 
 
-def test_virtual_time_is_what_was_asked_for() -> None:
+def test_run_advances_virtual_time_exactly() -> None:
     sim = Simulation(nodes=2)
     sim.run(1.5)
     sim.run(0)
     assert sim.now == 1.5
 
 
-def test_run_until_looks_at_least_every_fifty_milliseconds_and_tells_what_it_took() -> None:
+def test_run_until_polls_every_fifty_milliseconds_and_returns_the_elapsed_time() -> None:
     sim = Simulation(nodes=2)
     sim.run(1.0)
-    looks = list[float]()
+    polls = list[float]()
 
-    def look(s: Simulation) -> bool:
-        looks.append(s.now)
+    def observe(s: Simulation) -> bool:
+        polls.append(s.now)
         return s.now >= 1.33
 
-    took = sim.run_until(look, timeout=5.0)
+    took = sim.run_until(observe, timeout=5.0)
     assert took == pytest.approx(sim.now - 1.0)
     assert 0.33 <= took <= 0.38
-    assert looks[0] == 1.0
-    assert max(b - a for a, b in pairwise(looks)) <= 0.05 + 1e-9
+    assert polls[0] == 1.0
+    assert max(b - a for a, b in pairwise(polls)) <= 0.05 + 1e-9
     assert sim.run_until(lambda _: True, timeout=0) == 0
 
 
-def test_run_until_gives_up_at_the_limit_and_the_run_can_go_on() -> None:
+def test_run_until_times_out_and_the_run_can_continue() -> None:
     sim = Simulation(nodes=2, seed=3)
     with pytest.raises(SimTimeout, match="seed 3"):
         sim.run_until(lambda _: False, timeout=0.12)
@@ -107,8 +106,8 @@ def test_run_until_gives_up_at_the_limit_and_the_run_can_go_on() -> None:
     sim.run_until(converged, timeout=10.0)
 
 
-def test_events_tell_when_where_and_what() -> None:
-    sim = formed(nodes=3)
+def test_events_record_time_node_and_event() -> None:
+    sim = converged_cluster(nodes=3)
     joined = {(node, event.member.name) for _, node, event in sim.events}
     assert joined == {(a, b) for a in ("n0", "n1", "n2") for b in ("n0", "n1", "n2") if a != b}
     assert all(isinstance(event, MemberJoined) for _, _, event in sim.events)
@@ -118,7 +117,7 @@ def test_events_tell_when_where_and_what() -> None:
     assert 0 < times[0] <= times[-1] <= sim.now
 
 
-def test_messages_count_what_was_sent_even_into_a_void() -> None:
+def test_message_count_includes_lost_datagrams() -> None:
     sim = Simulation(nodes=2, faults=Faults(loss=1))
     started = sim.messages
     sim.run(10.0)
@@ -126,21 +125,21 @@ def test_messages_count_what_was_sent_even_into_a_void() -> None:
     assert sim["n0"].members() == {"n0": "alive"}
 
 
-def story(sim: Simulation, pieces: int, look: Callable[[Simulation], object]) -> str:
-    """A run of 20 seconds with some faults in it, cut into pieces and looked at in between."""
-    for step in range(pieces):
-        sim.run(10.0 / pieces)
-        look(sim)
+def run_scenario(sim: Simulation, slices: int, observe: Callable[[Simulation], object]) -> str:
+    """Run for 20 seconds with a write and a crash, calling `observe` after each slice."""
+    for step in range(slices):
+        sim.run(10.0 / slices)
+        observe(sim)
         del step
     sim["n1"].counter("x").increment()
     sim["n2"].crash()
-    for _ in range(pieces):
-        sim.run(10.0 / pieces)
-        look(sim)
+    for _ in range(slices):
+        sim.run(10.0 / slices)
+        observe(sim)
     return sim.trace_hash
 
 
-def look_at_everything(sim: Simulation) -> None:
+def read_all_state(sim: Simulation) -> None:
     sim.converged()
     sim.check()
     for node in sim.nodes:
@@ -150,15 +149,15 @@ def look_at_everything(sim: Simulation) -> None:
     len(sim.events), sim.messages, sim.trace_hash, repr(sim.nodes)
 
 
-def test_reading_and_splitting_a_run_leave_the_trace_as_it_was() -> None:
+def test_reading_state_and_splitting_a_run_do_not_change_the_trace() -> None:
     faults = Faults(loss=0.1, duplicate=0.1, reorder=0.1)
-    whole = story(Simulation(nodes=4, seed=5, faults=faults), 1, lambda _: None)
-    split = story(Simulation(nodes=4, seed=5, faults=faults), 40, lambda _: None)
-    looked = story(Simulation(nodes=4, seed=5, faults=faults), 8, look_at_everything)
-    assert whole == split == looked
+    whole = run_scenario(Simulation(nodes=4, seed=5, faults=faults), 1, lambda _: None)
+    split = run_scenario(Simulation(nodes=4, seed=5, faults=faults), 40, lambda _: None)
+    observed = run_scenario(Simulation(nodes=4, seed=5, faults=faults), 8, read_all_state)
+    assert whole == split == observed
 
 
-def test_the_seed_and_every_act_count_in_the_trace() -> None:
+def test_seed_and_every_action_change_the_trace() -> None:
     def trace(act: Callable[[Simulation], object], seed: int = 5) -> str:
         sim = Simulation(nodes=4, seed=seed)
         sim.run(5.0)
@@ -185,8 +184,8 @@ def test_the_seed_and_every_act_count_in_the_trace() -> None:
     assert trace(acts[0], seed=6) not in traces
 
 
-def test_at_does_something_in_the_midst_of_a_run() -> None:
-    sim = formed()
+def test_at_runs_an_action_at_the_scheduled_time() -> None:
+    sim = converged_cluster()
     seen = list[float]()
     at = sim.now + 1.25
 
@@ -202,7 +201,7 @@ def test_at_does_something_in_the_midst_of_a_run() -> None:
         sim.at(1.0, lambda _: None)
 
 
-def test_a_run_within_a_run_is_refused() -> None:
+def test_nested_run_is_rejected() -> None:
     sim = Simulation(nodes=2)
     sim.at(1.0, lambda s: s.run(5.0))
     with pytest.raises(SimError, match="within a run"):
@@ -210,25 +209,25 @@ def test_a_run_within_a_run_is_refused() -> None:
 
 
 @pytest.mark.parametrize("nodes", [0, -1, 2.0, "5", None, True])
-def test_a_number_of_nodes_that_cannot_be_is_refused(nodes: Any) -> None:
+def test_invalid_node_count_is_rejected(nodes: Any) -> None:
     with pytest.raises(SimError, match="nodes"):
         Simulation(nodes=nodes)
 
 
 @pytest.mark.parametrize("seed", [1.5, "7", None, False])
-def test_a_seed_that_is_no_integer_is_refused(seed: Any) -> None:
+def test_non_integer_seed_is_rejected(seed: Any) -> None:
     with pytest.raises(SimError, match="seed"):
         Simulation(nodes=2, seed=seed)
 
 
-def test_faults_that_are_no_faults_are_refused() -> None:
+def test_faults_of_the_wrong_type_are_rejected() -> None:
     faults: Any = {"loss": 0.5}
     with pytest.raises(SimError, match="faults"):
         Simulation(nodes=2, faults=faults)
 
 
 @pytest.mark.parametrize("seconds", [-1.0, math.nan, math.inf, "1", None])
-def test_a_time_that_cannot_be_is_refused_and_no_time_passes(seconds: Any) -> None:
+def test_invalid_duration_is_rejected_and_no_time_passes(seconds: Any) -> None:
     sim = Simulation(nodes=2)
     before = sim.trace_hash
     with pytest.raises(SimError):
@@ -241,18 +240,18 @@ def test_a_time_that_cannot_be_is_refused_and_no_time_passes(seconds: Any) -> No
 
 
 @pytest.mark.parametrize("name", ["n2", "n-1", "", "N0", "n00", 0, None])
-def test_a_node_that_does_not_exist_is_a_key_error(name: Any) -> None:
+def test_unknown_node_raises_key_error(name: Any) -> None:
     with pytest.raises(KeyError):
         Simulation(nodes=2)[name]
 
 
-def test_a_simulation_is_not_a_sequence() -> None:
+def test_simulation_is_not_iterable() -> None:
     sim: Any = Simulation(nodes=1)
     with pytest.raises(TypeError, match="not iterable"):
         list(sim)
 
 
-def test_impossible_partitions_and_links_are_refused_and_change_nothing() -> None:
+def test_invalid_partitions_and_links_are_rejected_without_effect() -> None:
     sim = Simulation(nodes=3)
     before = sim.trace_hash
     with pytest.raises(SimError, match="n1 is in two groups"):
@@ -267,7 +266,7 @@ def test_impossible_partitions_and_links_are_refused_and_change_nothing() -> Non
         sim.link("n0", "n1", loss=2)
     with pytest.raises(SimError, match="delay"):
         sim.link("n0", "n1", delay=-1)
-    with pytest.raises(SimError, match="two ends"):
+    with pytest.raises(SimError, match="two different nodes"):
         sim.link("n0", "n0", loss=1)
     assert sim.trace_hash == before
     sim.run_until(converged, timeout=10.0)
@@ -290,21 +289,21 @@ CALLS: list[Callable[[Any], object]] = [
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_node_that_does_not_run_refuses_every_call(call: Callable[[Any], object]) -> None:
-    sim = formed(nodes=3)
+def test_stopped_node_rejects_calls(call: Callable[[Any], object]) -> None:
+    sim = converged_cluster(nodes=3)
     sim["n1"].crash()
     sim["n2"].leave()
     for _ in range(2):
         for name in ("n1", "n2"):
-            with pytest.raises(SimError, match=f"{name} does not run"):
+            with pytest.raises(SimError, match=f"{name} is not running"):
                 call(sim[name])
         sim.run(10.0)
     sim["n1"].restart()
     call(sim["n1"])
 
 
-def test_a_node_that_runs_cannot_be_restarted() -> None:
-    sim = formed(nodes=2)
+def test_running_node_cannot_be_restarted() -> None:
+    sim = converged_cluster(nodes=2)
     with pytest.raises(SimError, match="n1 is running"):
         sim["n1"].restart()
     sim["n1"].pause()
@@ -315,64 +314,64 @@ def test_a_node_that_runs_cannot_be_restarted() -> None:
 
 
 @pytest.mark.parametrize("seconds", [math.inf, math.nan, "1"])
-def test_a_skew_that_is_no_time_is_refused(seconds: Any) -> None:
+def test_invalid_skew_is_rejected(seconds: Any) -> None:
     with pytest.raises(SimError, match="skew"):
         Simulation(nodes=1)["n0"].skew(seconds)
 
 
-def test_a_value_of_a_process_that_ended_is_dead() -> None:
-    sim = formed(nodes=2)
+def test_value_of_an_exited_process_rejects_writes() -> None:
+    sim = converged_cluster(nodes=2)
     cart = sim["n1"].set("cart")
     sim["n1"].crash()
-    with pytest.raises(SimError, match="n1 no longer runs"):
+    with pytest.raises(SimError, match="process on n1 has exited"):
         cart.add("milk")
     sim["n1"].restart()
-    with pytest.raises(SimError, match="a process that ended"):
+    with pytest.raises(SimError, match="cannot modify this value: its process"):
         cart.add("eggs")
     assert sim["n1"].set("cart").value == frozenset()
 
 
-def test_converged_is_false_while_anything_differs() -> None:
-    sim = formed(nodes=3)
+def test_converged_is_false_while_data_or_membership_differs() -> None:
+    sim = converged_cluster(nodes=3)
     sim["n1"].set("s").add(1)
-    assert not sim.converged()  # data
+    assert not sim.converged()  # The data differs.
     sim.run_until(converged, timeout=10.0)
     sim["n2"].crash()
-    assert not sim.converged()  # n2 is still seen alive
+    assert not sim.converged()  # n0 and n1 still consider n2 alive.
     sim.run(30.0)
     assert sim["n0"].members()["n2"] == "failed"
     assert sim.converged()
     assert not any(isinstance(event, MemberFailed) for _, node, event in sim.events if node == "n2")
 
 
-def test_what_the_nodes_have_sent_is_what_went_over_the_network() -> None:
-    sim = formed(nodes=3)
+def test_node_statistics_add_up_to_the_message_count() -> None:
+    sim = converged_cluster(nodes=3)
     counts = [node.statistics() for node in sim.nodes]
     assert sum(each.datagrams_sent for each in counts) == sim.messages > 0
     assert all(each.bytes_sent > each.datagrams_sent for each in counts)
 
 
-def test_a_cluster_is_started_once() -> None:
-    with pytest.raises(SimError, match="were started already"):
-        formed().boot()
+def test_cluster_can_be_booted_only_once() -> None:
+    with pytest.raises(SimError, match="have already been started"):
+        converged_cluster().boot()
     sim = Simulation(nodes=1, boot=False)
     sim.boot()
     sim["n0"].leave()
     sim.run(3.0)
-    with pytest.raises(SimError, match="were started already"):
+    with pytest.raises(SimError, match="have already been started"):
         sim.boot()
 
 
-def test_there_are_no_more_nodes_than_members_remember() -> None:
+def test_node_count_is_limited_by_the_member_table() -> None:
     for nodes in (8193, 10**9):
-        with pytest.raises(SimError, match="nodes is at most 8192"):
+        with pytest.raises(SimError, match="nodes must be at most 8192"):
             Simulation(nodes=nodes)
 
 
-def test_what_is_no_timing_and_no_truth_is_refused() -> None:
+def test_invalid_timing_and_forwarded_are_rejected() -> None:
     timing: Any = 3
-    with pytest.raises(SimError, match="timing is a Timing, not 3"):
+    with pytest.raises(SimError, match="timing must be a Timing instance, got 3"):
         Simulation(nodes=3, timing=timing)
     forwarded: Any = "no"
-    with pytest.raises(SimError, match="forwarded is true or false, not 'no'"):
-        formed()["n0"].rebind(forwarded=forwarded)
+    with pytest.raises(SimError, match="forwarded must be true or false, got 'no'"):
+        converged_cluster()["n0"].rebind(forwarded=forwarded)

@@ -1,4 +1,4 @@
-"""What a host's disk keeps through which crash."""
+"""Tests for the durability and the faults of simulated disks."""
 
 from __future__ import annotations
 
@@ -10,32 +10,32 @@ from coterie.sim import SimError
 from coterie.sim.environment.disk import SYNC_SECONDS, Disk, DiskFault, Health, Snapshot
 from coterie.sim.environment.event_queue import SECOND
 
-LAG = round(SYNC_SECONDS * SECOND)
+SYNC_DELAY_NS = round(SYNC_SECONDS * SECOND)
 
 
-def test_a_process_finds_everything_that_the_one_before_it_wrote() -> None:
+def test_process_crash_loses_no_writes() -> None:
     disk = Disk()
     disk.write(((b"a", b"1"), (b"b", b"2")), now=0)
     disk.write(((b"a", None), (b"c", b"3")), now=1)
     assert disk.read(now=1) == {b"b": b"2", b"c": b"3"}
 
 
-def test_power_loss_takes_the_unsynced_transactions_whole_and_no_older_ones() -> None:
+def test_power_loss_discards_only_unsynced_transactions() -> None:
     disk = Disk()
     disk.write(((b"a", b"old"),), now=0)
     disk.write(((b"a", b"new"), (b"b", b"1")), now=SECOND)
-    disk.lose_power(now=SECOND + LAG - 1)
+    disk.lose_power(now=SECOND + SYNC_DELAY_NS - 1)
     assert disk.read(now=2 * SECOND) == {b"a": b"old"}
 
 
-def test_a_record_survives_everything_after_a_second() -> None:
+def test_record_survives_power_loss_after_one_second() -> None:
     disk = Disk()
     disk.write(((b"a", b"1"),), now=0)
     disk.lose_power(now=SECOND)
     assert disk.read(now=SECOND) == {b"a": b"1"}
 
 
-def test_reading_does_not_make_anything_durable() -> None:
+def test_read_does_not_make_writes_durable() -> None:
     disk = Disk()
     disk.write(((b"a", b"1"),), now=0)
     assert disk.read(now=1) == {b"a": b"1"}
@@ -43,7 +43,7 @@ def test_reading_does_not_make_anything_durable() -> None:
     assert disk.read(now=3) == {}
 
 
-def test_a_wiped_disk_is_empty() -> None:
+def test_wiped_disk_is_empty() -> None:
     disk = Disk()
     disk.write(((b"a", b"1"),), now=0)
     disk.write(((b"b", b"1"),), now=SECOND)
@@ -51,7 +51,7 @@ def test_a_wiped_disk_is_empty() -> None:
     assert disk.read(now=5 * SECOND) == {}
 
 
-def test_what_a_process_read_is_its_own() -> None:
+def test_read_returns_a_copy() -> None:
     disk = Disk()
     disk.write(((b"a", b"1"),), now=0)
     records = dict(disk.read(now=1))
@@ -59,8 +59,8 @@ def test_what_a_process_read_is_its_own() -> None:
     assert disk.read(now=1) == {b"a": b"1"}
 
 
-def filled(records: int = 100, **health: float) -> Disk:
-    """A disk with as many unsynced transactions, of one record each, all written at 0."""
+def filled_disk(records: int = 100, **health: float) -> Disk:
+    """Return a disk with `records` unsynced single-record transactions, all written at time 0."""
     disk = Disk(seed=3, name="n1")
     disk.health = Health(**health)
     for number in range(records):
@@ -68,17 +68,17 @@ def filled(records: int = 100, **health: float) -> Disk:
     return disk
 
 
-def test_a_slow_disk_loses_more_with_the_power() -> None:
-    fast, slow = filled(), filled(sync=10.0)
+def test_slow_disk_loses_more_on_power_loss() -> None:
+    fast, slow = filled_disk(), filled_disk(sync=10.0)
     assert fast.lose_power(now=SECOND) == 0
     assert slow.lose_power(now=SECOND) == 100
     assert slow.read(now=SECOND) == {}
-    patient = filled(sync=10.0)
-    assert patient.lose_power(now=10 * SECOND) == 0
+    synced = filled_disk(sync=10.0)
+    assert synced.lose_power(now=10 * SECOND) == 0
 
 
-def test_what_is_lost_with_the_power_is_the_end_from_the_first_torn_transaction_on() -> None:
-    assert filled(torn=0.0).lose_power(now=1) == 0
+def test_power_loss_discards_everything_from_the_first_torn_transaction() -> None:
+    assert filled_disk(torn=0.0).lose_power(now=1) == 0
     kept = []
     disk = Disk(seed=3, name="n1")
     disk.health = Health(torn=0.1)
@@ -92,7 +92,7 @@ def test_what_is_lost_with_the_power_is_the_end_from_the_first_torn_transaction_
     assert sum(kept) / len(kept) == pytest.approx(9, abs=2)
 
 
-def test_a_failing_sync_takes_what_was_not_synced_and_nothing_older() -> None:
+def test_failed_sync_discards_only_unsynced_transactions() -> None:
     disk = Disk(seed=3, name="n1")
     disk.write(((b"old", b"1"),), now=0)
     disk.write(((b"young", b"1"),), now=SECOND)
@@ -102,7 +102,7 @@ def test_a_failing_sync_takes_what_was_not_synced_and_nothing_older() -> None:
     assert disk.read(now=2 * SECOND) == {b"old": b"1"}
 
 
-def test_a_sync_fails_as_often_as_asked_and_the_same_ones_every_time() -> None:
+def test_sync_failures_match_the_error_rate_and_are_deterministic() -> None:
     def failures(seed: int) -> list[bool]:
         disk, failed = Disk(seed, "n1"), []
         disk.health = Health(error=0.2)
@@ -118,34 +118,35 @@ def test_a_sync_fails_as_often_as_asked_and_the_same_ones_every_time() -> None:
     assert failures(1) == failures(1) != failures(2)
 
 
-def test_a_full_disk_takes_no_more_and_keeps_what_it_has() -> None:
+def test_full_disk_rejects_writes_and_keeps_its_records() -> None:
     disk = Disk()
     disk.health = Health(capacity=10)
     disk.write(((b"a", b"1234"),), now=0)
     disk.write(((b"b", b"1234"),), now=0)
     with pytest.raises(DiskFault, match="full"):
         disk.write(((b"c", b""),), now=1)
-    disk.write(((b"a", None), (b"c", b"1234")), now=2)  # what fits is what counts
+    # Only the size after the whole transaction counts against the capacity.
+    disk.write(((b"a", None), (b"c", b"1234")), now=2)
     assert disk.read(now=SECOND) == {b"b": b"1234", b"c": b"1234"}
 
 
-def test_rot_flips_one_bit_in_so_many_values_that_were_synced() -> None:
-    disk = filled()
-    assert disk.rot(3, now=1) == []  # nothing has reached the disk yet
+def test_rot_flips_one_bit_in_each_selected_synced_value() -> None:
+    disk = filled_disk()
+    assert disk.rot(3, now=1) == []  # Nothing has been synced yet.
     rotten = disk.rot(3, now=SECOND)
     records = disk.read(now=SECOND)
     assert {key for key, value in records.items() if value != b"value"} == set(rotten)
     for key in rotten:
         flips = zip(records[key], b"value", strict=True)
-        assert sum((ours ^ was).bit_count() for ours, was in flips) == 1
-    again = filled()
+        assert sum((actual ^ original).bit_count() for actual, original in flips) == 1
+    again = filled_disk()
     again.rot(3, now=1)
     assert again.rot(3, now=SECOND) == rotten
-    assert len(filled(2).rot(3, now=SECOND)) == 2
+    assert len(filled_disk(2).rot(3, now=SECOND)) == 2
 
 
-def test_a_snapshot_is_what_was_held_then_and_fits_another_disk() -> None:
-    disk, other = filled(2), filled(3)
+def test_snapshot_is_a_point_in_time_copy_that_restores_to_any_disk() -> None:
+    disk, other = filled_disk(2), filled_disk(3)
     snapshot = Snapshot(disk.read(now=1))
     disk.write(((b"later", b"1"),), now=2)
     for each in (disk, other):
@@ -156,6 +157,6 @@ def test_a_snapshot_is_what_was_held_then_and_fits_another_disk() -> None:
 
 @pytest.mark.parametrize("name", ["sync", "torn", "error", "capacity"])
 @pytest.mark.parametrize("value", [-0.1, float("nan"), "1", None, True])
-def test_what_is_no_health_of_a_disk_is_refused(name: str, value: Any) -> None:
+def test_invalid_disk_setting_is_rejected(name: str, value: Any) -> None:
     with pytest.raises(SimError, match=name):
         Health(**{name: value})

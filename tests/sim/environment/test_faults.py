@@ -1,4 +1,4 @@
-"""The rows of the network's faults: what is known of each one, and that none is without."""
+"""Tests that every network fault has a spec, and that the specs drive validation."""
 
 from __future__ import annotations
 
@@ -8,53 +8,56 @@ from random import Random
 import pytest
 
 from coterie.sim import Faults, SimError, Simulation
-from coterie.sim.environment.faults import PROBABILITY, ROWS, SECONDS, fault, rows
-from coterie.sim.environment.link import Luck, MoreLuck, WayBack
+from coterie.sim.environment.faults import PROBABILITY, ROWS, SECONDS, fault, fault_specs
+from coterie.sim.environment.link import ExtraFaultDraw, FaultDraw, IcmpDraw
 from coterie.sim.search.fault_classes import WEATHER
 
 
-def test_every_fault_has_a_row_in_the_order_of_the_fields() -> None:
+def test_every_fault_has_a_spec_in_field_order() -> None:
     assert list(ROWS) == [each.name for each in fields(Faults)]
-    assert all(row.words and row.unit for row in ROWS.values())
+    assert all(spec.words and spec.unit for spec in ROWS.values())
 
 
-def test_a_fault_without_a_row_is_refused_with_its_name_and_what_to_write() -> None:
+def test_fault_without_a_spec_is_rejected_with_a_hint() -> None:
     bad = make_dataclass("Faults", [("gust", float, field(default=0.0))])
-    with pytest.raises(TypeError, match=r'Faults\.gust has no row: declare it as .*fault\("'):
-        rows(bad)
+    with pytest.raises(TypeError, match=r'Faults\.gust has no spec: declare it as .*fault\("'):
+        fault_specs(bad)
 
 
-def test_a_row_is_all_that_a_new_fault_needs() -> None:
+def test_new_fault_needs_only_a_spec() -> None:
     @dataclass(frozen=True)
-    class More(Faults):
-        gust: float = fault("it is blown away", mark="blown away")
+    class ExtendedFaults(Faults):
+        gust: float = fault("blow the datagram away", mark="blown away")
 
-    assert More().gust == 0.0
-    assert rows(More)["gust"].words == "it is blown away"
-    assert rows(More)["gust"].unit == PROBABILITY
+    assert ExtendedFaults().gust == 0.0
+    assert fault_specs(ExtendedFaults)["gust"].words == "blow the datagram away"
+    assert fault_specs(ExtendedFaults)["gust"].unit == PROBABILITY
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_a_fault_is_checked_by_its_unit(name: str) -> None:
+def test_fault_is_validated_according_to_its_unit(name: str) -> None:
     bad = {PROBABILITY: 1.5, SECONDS: float("inf")}.get(ROWS[name].unit, -1.0)
     with pytest.raises(SimError, match=name):
         Faults(**{name: bad})
 
 
-def test_random_plans_draw_every_fault() -> None:
+def test_random_plans_use_every_fault() -> None:
     drawn = {name for weather in WEATHER.values() for name in weather(Random(0))}
+    # `flip` and `truncate` are covered through `corrupt`.
     assert set(ROWS) - drawn == {"flip", "truncate"}, (
-        "a fault that no class of sim/search/fault_classes.py draws is in no sweep"
-    )  # `corrupt` is both of these
+        "sweeps cover only the faults that a class in sim/search/fault_classes.py generates"
+    )
 
 
-def test_the_draws_of_a_link_keep_their_length() -> None:
-    lengths = [len(draw._fields) for draw in (Luck, MoreLuck, WayBack)]
-    assert lengths == [7, 9, 5], "every saved run with chance in it is another one: see link.py"
+def test_random_draws_keep_their_length() -> None:
+    lengths = [len(draw._fields) for draw in (FaultDraw, ExtraFaultDraw, IcmpDraw)]
+    assert lengths == [7, 9, 5], "this changes every saved run with random faults; see link.py"
 
 
-def test_a_link_has_only_faults_that_exist() -> None:
+def test_link_rejects_an_unknown_fault() -> None:
     sim = Simulation(nodes=2, faults=Faults(loss=0.5))
-    with pytest.raises(SimError, match=r"a link has no 'lost'; it has loss, duplicate"):
+    with pytest.raises(
+        SimError, match=r"unknown link fault 'lost'; expected one of loss, duplicate"
+    ):
         sim.link("n0", "n1", lost=1.0)
     assert sim.faults.changed({"delay": 0.1, "loss": None}) == Faults(loss=0.5, delay=0.1)

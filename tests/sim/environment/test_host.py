@@ -1,4 +1,4 @@
-"""Simulated machines: what tells them apart."""
+"""Tests for the properties that distinguish simulated hosts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from coterie.sim.environment.event_queue import SECOND, EventQueue
 from coterie.sim.environment.host import Host
 
 
-def test_each_host_has_a_monotonic_clock_of_its_own_that_runs_at_the_same_rate() -> None:
+def test_monotonic_clocks_differ_in_offset_but_not_in_rate() -> None:
     queue = EventQueue()
     first, second = Host(0, 7, queue), Host(1, 7, queue)
     assert first.clocks.monotonic() != second.clocks.monotonic()
@@ -16,7 +16,7 @@ def test_each_host_has_a_monotonic_clock_of_its_own_that_runs_at_the_same_rate()
     assert first.clocks.virtual(first.clocks.monotonic()) == queue.now
 
 
-def test_no_two_hosts_share_a_name_or_an_address() -> None:
+def test_hosts_have_unique_names_and_addresses() -> None:
     hosts = [Host(index, 7, EventQueue()) for index in range(600)]
     assert len({host.address for host in hosts}) == len({host.name for host in hosts}) == 600
     assert str(hosts[0].address) == "10.0.0.1:7847"

@@ -1,4 +1,4 @@
-"""What becomes of datagrams on one link: every fault beyond those of the contract, each alone."""
+"""Tests for the individual faults of a link. `test_network.py` covers the basic faults."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from coterie.sim.environment.link import Copy
 from coterie.sim.environment.network import Network
 
 DELAY = SECOND // 2000
-MANY = 4000
+SAMPLE_SIZE = 4000
 BODY = bytes(range(64))
 
-EACH: list[dict[str, float]] = [
+SINGLE_FAULTS: list[dict[str, float]] = [
     {"loss": 0.3},
     {"duplicate": 0.3},
     {"reorder": 0.3},
@@ -29,44 +29,50 @@ EACH: list[dict[str, float]] = [
     {"slow": 0.3},
     {"send_error": 0.3},
 ]
-"""Every fault that has luck and no memory of other links, alone."""
+"""One entry for each random fault that does not depend on traffic on a different link."""
 
 
-def carried(network: Network, *, many: int = MANY, every: int = 0) -> list[tuple[Copy, ...]]:
-    """The arrivals of so many datagrams of one link, one every so many nanoseconds."""
-    return [tuple(network.carry(0, 1, BODY, now=k * every)) for k in range(many)]
+def send_datagrams(
+    network: Network, *, count: int = SAMPLE_SIZE, interval: int = 0
+) -> list[tuple[Copy, ...]]:
+    """Send `count` datagrams over a link, `interval` nanoseconds apart, and return the arrivals."""
+    return [tuple(network.carry(0, 1, BODY, now=k * interval)) for k in range(count)]
 
 
 def arrivals(seed: int = 1, /, **faults: float) -> list[tuple[Copy, ...]]:
-    return carried(Network(2, seed, Faults(**faults)))
+    return send_datagrams(Network(2, seed, Faults(**faults)))
 
 
-def share(flags: list[bool]) -> float:
+def fraction(flags: list[bool]) -> float:
     return sum(flags) / len(flags)
 
 
-def extra(all_copies: list[tuple[Copy, ...]]) -> list[int]:
-    """What each took longer than the shortest way, nothing being lost."""
+def extra_delays(all_copies: list[tuple[Copy, ...]]) -> list[int]:
+    """Return each datagram's latency above the base delay. Assumes that no datagram was lost."""
     return [copies[0].delay - DELAY for copies in all_copies]
 
 
-@pytest.mark.parametrize("faults", EACH, ids=lambda faults: next(iter(faults)))
-def test_every_fault_happens_alone_and_the_same_way_every_time(faults: dict[str, float]) -> None:
+@pytest.mark.parametrize("faults", SINGLE_FAULTS, ids=lambda faults: next(iter(faults)))
+def test_each_fault_occurs_in_isolation_and_is_deterministic(faults: dict[str, float]) -> None:
     seen = arrivals(**faults)
     assert seen == arrivals(**faults)
     assert seen != arrivals(2, **faults)
     assert seen != arrivals()
     network = Network(2, 1, Faults(**faults))
-    carried(network)
+    send_datagrams(network)
     assert len(network.befell) == (0 if {"jitter", "tail"} & set(faults) else 1)
 
 
-@pytest.mark.parametrize("other", EACH, ids=lambda faults: next(iter(faults)))
-@pytest.mark.parametrize("one", [EACH[0], EACH[4], EACH[10]], ids=["loss", "burst", "send_error"])
-def test_a_fault_more_or_less_does_not_shift_the_luck_of_another(
+@pytest.mark.parametrize("other", SINGLE_FAULTS, ids=lambda faults: next(iter(faults)))
+@pytest.mark.parametrize(
+    "one",
+    [SINGLE_FAULTS[0], SINGLE_FAULTS[4], SINGLE_FAULTS[10]],
+    ids=["loss", "burst", "send_error"],
+)
+def test_enabling_a_fault_does_not_change_the_draws_of_another(
     one: dict[str, float], other: dict[str, float]
 ) -> None:
-    """Whatever was lost stays lost, when something else is switched on."""
+    """Check that a lost datagram is still lost after a second fault is enabled."""
     lost = [not copies for copies in arrivals(**one)]
     with_other = [not copies for copies in arrivals(**(one | other))]
     losing = {"loss", "burst", "send_error"} & set(other)
@@ -76,104 +82,105 @@ def test_a_fault_more_or_less_does_not_shift_the_luck_of_another(
         assert lost == with_other
 
 
-def test_loss_comes_in_bursts_as_long_and_as_often_as_asked() -> None:
+def test_loss_bursts_match_the_configured_rate_and_length() -> None:
     lost = [not copies for copies in arrivals(burst=0.01, burst_length=20)]
     starts = sum(after and not before for before, after in pairwise([False, *lost]))
-    assert starts == pytest.approx(MANY * 0.01 / (1 + 0.01 * 20), rel=0.3)
+    assert starts == pytest.approx(SAMPLE_SIZE * 0.01 / (1 + 0.01 * 20), rel=0.3)
     assert sum(lost) / starts == pytest.approx(20, rel=0.4)
 
 
-def test_a_burst_of_length_one_is_a_single_loss() -> None:
+def test_burst_of_length_one_is_a_single_loss() -> None:
     lost = [not copies for copies in arrivals(burst=0.1, burst_length=1)]
     assert any(lost)
     assert not any(before and after for before, after in pairwise(lost))
 
 
-def test_bits_flip_and_ends_are_cut_off_as_often_as_asked() -> None:
+def test_bit_flips_and_truncation_match_the_configured_rate() -> None:
     flipped = [copies[0].datagram for copies in arrivals(flip=0.25)]
-    assert share([datagram != BODY for datagram in flipped]) == pytest.approx(0.25, abs=0.04)
+    assert fraction([datagram != BODY for datagram in flipped]) == pytest.approx(0.25, abs=0.04)
     assert {len(datagram) for datagram in flipped} == {64}
     cut = [copies[0].datagram for copies in arrivals(truncate=0.25)]
-    assert share([len(datagram) < 64 for datagram in cut]) == pytest.approx(0.25, abs=0.04)
+    assert fraction([len(datagram) < 64 for datagram in cut]) == pytest.approx(0.25, abs=0.04)
     assert all(BODY.startswith(datagram) for datagram in cut)
 
 
-def test_a_crosswired_datagram_has_the_bytes_of_one_that_somebody_else_sent() -> None:
+def test_crosswired_datagram_has_the_bytes_of_another_link() -> None:
     network = Network(3, 1, Faults())
     network.set_link(0, 1, Faults(crosswire=0.25))
     seen = []
-    for number in range(MANY):
+    for number in range(SAMPLE_SIZE):
         network.carry(2, 1, b"other %d" % number)
         [copy] = network.carry(0, 1, b"ours %d" % number)
         seen.append((number, copy.datagram))
     crossed = [(number, datagram) for number, datagram in seen if datagram[:5] == b"other"]
-    assert share([d != b"ours %d" % n for n, d in seen]) == pytest.approx(0.25, abs=0.04)
+    assert fraction([d != b"ours %d" % n for n, d in seen]) == pytest.approx(0.25, abs=0.04)
     assert all(number - 16 <= int(datagram[6:]) <= number for number, datagram in crossed)
     assert len(crossed) == network.befell["crosswired"]
     assert not network.intact
 
 
-def test_nothing_is_crossed_where_nobody_else_sends() -> None:
+def test_crosswire_has_no_effect_without_other_traffic() -> None:
     assert {copies[0].datagram for copies in arrivals(crosswire=1.0)} == {BODY}
 
 
 def test_jitter_is_uniform() -> None:
-    late = extra(arrivals(jitter=0.2))
+    late = extra_delays(arrivals(jitter=0.2))
     assert 0 <= min(late) < SECOND // 100 < 19 * SECOND // 100 < max(late) < SECOND // 5
-    assert sum(late) / MANY == pytest.approx(SECOND / 10, rel=0.05)
+    assert sum(late) / SAMPLE_SIZE == pytest.approx(SECOND / 10, rel=0.05)
 
 
-def test_a_tail_is_exponential() -> None:
-    late = extra(arrivals(tail=0.1))
-    assert sum(late) / MANY == pytest.approx(SECOND / 10, rel=0.05)
-    assert share([each > SECOND * 3 // 10 for each in late]) == pytest.approx(0.0498, abs=0.01)
+def test_tail_latency_is_exponential() -> None:
+    late = extra_delays(arrivals(tail=0.1))
+    assert sum(late) / SAMPLE_SIZE == pytest.approx(SECOND / 10, rel=0.05)
+    assert fraction([each > SECOND * 3 // 10 for each in late]) == pytest.approx(0.0498, abs=0.01)
 
 
-def test_some_go_the_slow_way() -> None:
-    late = extra(arrivals(slow=0.1, slow_delay=0.5))
+def test_slow_path_delays_a_fraction_of_datagrams() -> None:
+    late = extra_delays(arrivals(slow=0.1, slow_delay=0.5))
     assert set(late) == {0, SECOND // 2}
-    assert share([each > 0 for each in late]) == pytest.approx(0.1, abs=0.02)
-    assert max(extra(arrivals(slow=0.1))) == SECOND
+    assert fraction([each > 0 for each in late]) == pytest.approx(0.1, abs=0.02)
+    assert max(extra_delays(arrivals(slow=0.1))) == SECOND
 
 
-def test_what_is_too_large_does_not_pass() -> None:
+def test_datagram_above_the_mtu_is_dropped() -> None:
     network = Network(2, 1, Faults(mtu=64))
     assert network.carry(0, 1, bytes(64))
     assert not network.carry(0, 1, bytes(65))
     assert network.befell == {"too large": 1}
 
 
-def test_a_link_passes_so_many_bytes_a_second_and_the_others_wait_their_turn() -> None:
+def test_bandwidth_limit_queues_datagrams_and_drops_the_overflow() -> None:
     network = Network(2, 1, Faults(bandwidth=6400, queue=640))
-    seen = carried(network, many=20)
+    seen = send_datagrams(network, count=20)
     hundredth = SECOND // 100
-    assert extra(seen[:10]) == [hundredth * place for place in range(1, 11)]
+    assert extra_delays(seen[:10]) == [hundredth * place for place in range(1, 11)]
     assert not any(seen[10:])
     assert network.befell == {"queue full": 10}
-    [copy] = network.carry(0, 1, BODY, now=SECOND // 20)  # five have left the queue
+    # By this time, five datagrams have left the queue.
+    [copy] = network.carry(0, 1, BODY, now=SECOND // 20)
     assert copy.delay == DELAY + 6 * hundredth
     [copy] = network.carry(0, 1, BODY, now=10 * SECOND)
     assert copy.delay == DELAY + hundredth
 
 
-def test_a_link_that_is_not_full_delays_by_the_size_alone() -> None:
-    seen = carried(Network(2, 1, Faults(bandwidth=6400)), many=100, every=SECOND // 100)
-    assert set(extra(seen)) == {SECOND // 100}
+def test_idle_link_adds_only_the_transmission_delay() -> None:
+    seen = send_datagrams(Network(2, 1, Faults(bandwidth=6400)), count=100, interval=SECOND // 100)
+    assert set(extra_delays(seen)) == {SECOND // 100}
 
 
-def test_a_nat_forgets_as_often_as_asked_and_nothing_else_shifts() -> None:
-    forgotten: list[int] = []
+def test_nat_rebinds_at_the_configured_rate_without_affecting_loss() -> None:
+    rebound: list[int] = []
     network = Network(2, 1, Faults(rebind=0.1, loss=0.3))
-    network.on_rebind = forgotten.append
-    seen = carried(network)
-    assert len(forgotten) == pytest.approx(400, abs=60)
-    assert set(forgotten) == {0}
+    network.on_rebind = rebound.append
+    seen = send_datagrams(network)
+    assert len(rebound) == pytest.approx(400, abs=60)
+    assert set(rebound) == {0}
     assert seen == arrivals(loss=0.3)
 
 
 @pytest.mark.parametrize("name", ["burst_length", "mtu", "bandwidth", "queue", "jitter", "tail"])
 @pytest.mark.parametrize("value", [-1, float("inf"), "1", None, True])
-def test_what_is_no_amount_is_refused(name: str, value: Any) -> None:
+def test_invalid_quantity_is_rejected(name: str, value: Any) -> None:
     with pytest.raises(SimError, match=name):
         Faults(**{name: value})
 
@@ -182,6 +189,6 @@ def test_what_is_no_amount_is_refused(name: str, value: Any) -> None:
     "name", ["burst", "flip", "truncate", "crosswire", "slow", "send_error", "rebind"]
 )
 @pytest.mark.parametrize("value", [-0.1, 1.1, "0.5", None])
-def test_what_is_no_probability_is_refused(name: str, value: Any) -> None:
+def test_invalid_probability_is_rejected(name: str, value: Any) -> None:
     with pytest.raises(SimError, match=name):
         Faults(**{name: value})

@@ -1,4 +1,4 @@
-"""The running hash: it tells any two histories apart."""
+"""Tests that the trace hash distinguishes any two different histories."""
 
 from __future__ import annotations
 
@@ -28,12 +28,14 @@ BASE = (5, Kind.DELIVER, 1, 2, b"x")
         (5, Kind.DELIVER, 1, 2, b""),
     ],
 )
-def test_every_part_of_an_event_counts(other: tuple[int, Kind, int, int, bytes]) -> None:
+def test_every_field_and_the_event_order_affect_the_hash(
+    other: tuple[int, Kind, int, int, bytes],
+) -> None:
     assert hash_of(BASE) != hash_of(other)
     assert hash_of(BASE, other) != hash_of(other, BASE)
 
 
-def test_equal_histories_have_equal_hashes_however_often_they_are_looked_at() -> None:
+def test_reading_the_hash_does_not_change_it() -> None:
     trace = Trace()
     for _ in range(2):
         trace.record(*BASE)
@@ -42,5 +44,5 @@ def test_equal_histories_have_equal_hashes_however_often_they_are_looked_at() ->
     assert trace.length == 2
 
 
-def test_the_numbers_of_the_kinds_are_distinct() -> None:
+def test_kind_numbers_are_distinct() -> None:
     assert len(set(map(int, Kind))) == len(Kind.__members__)

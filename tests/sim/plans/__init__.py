@@ -1,4 +1,4 @@
-"""Small random plans for the tests of the simulator itself: a little of everything, always data."""
+"""Small random plans for testing the simulator itself. Each has writes, and most have faults."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from coterie.sim.environment.network import Faults
 from coterie.sim.plans.plan import Plan, Step
 
 SECONDS = 24.0
-"""How long something happens; then a core has time to settle."""
+"""The duration of a plan, before the core is healed and given time to converge."""
 
 
 def drawn(seed: int, *, settle: float = 60.0) -> Plan:
-    """The plan of a seed: three to five nodes, users all the time, and some faults."""
+    """Return the plan for `seed`: three to five nodes, continuous writes and a few faults."""
     random = Random(seed)
     nodes = random.choice([3, 4, 5])
     names = [f"n{index}" for index in range(nodes)]
-    steps = [user(random, names) for _ in range(random.randint(10, 60))]
+    steps = [random_write(random, names) for _ in range(random.randint(10, 60))]
     for _ in range(random.choice([0, 1, 2, 4])):
-        steps += episode(random, names)
+        steps += fault_episode(random, names)
     faults = Faults(
         loss=random.choice([0.0, 0.0, 0.1, 0.3]),
         duplicate=random.choice([0.0, 0.1]),
@@ -30,8 +30,8 @@ def drawn(seed: int, *, settle: float = 60.0) -> Plan:
     )
 
 
-def user(random: Random, names: list[str]) -> Step:
-    """One change by a user."""
+def random_write(random: Random, names: list[str]) -> Step:
+    """Return a write at a random time and node."""
     at, node = round(random.uniform(0.5, SECONDS), 3), random.choice(names)
     word = random.choice(["marmalade", "cardamom", "quince"])
     amount = random.randint(1, 9)
@@ -47,19 +47,19 @@ def user(random: Random, names: list[str]) -> Step:
     )
 
 
-def episode(random: Random, names: list[str]) -> list[Step]:
-    """Something that goes wrong, and most times ends."""
+def fault_episode(random: Random, names: list[str]) -> list[Step]:
+    """Return a fault and the step that ends it, which may come after the end of the plan."""
     at, node = round(random.uniform(2.0, SECONDS - 4), 3), random.choice(names)
     end = round(at + random.uniform(1.0, 12.0), 3)
-    what = random.choice(["crash", "power", "wipe", "leave", "pause", "cut", "one way"])
-    ends = Step(end, "restart", {"node": node})
-    if what == "leave":
-        return [Step(at, "leave", {"node": node}), ends]
-    if what == "pause":
+    fault = random.choice(["crash", "power", "wipe", "leave", "pause", "cut", "one way"])
+    restart = Step(end, "restart", {"node": node})
+    if fault == "leave":
+        return [Step(at, "leave", {"node": node}), restart]
+    if fault == "pause":
         return [Step(at, "pause", {"node": node}), Step(end, "resume", {"node": node})]
-    if what in {"cut", "one way"}:
+    if fault in {"cut", "one way"}:
         group = random.sample(names, random.randint(1, len(names) - 1))
-        cut = {"groups": [group], "one_way": what == "one way"}
+        cut = {"groups": [group], "one_way": fault == "one way"}
         return [Step(at, "partition", cut), Step(end, "heal")]
-    crash = Step(at, "crash", {"node": node, "power": what != "crash"})
-    return [crash, Step(end, "restart", {"node": node, "lose_disk": what == "wipe"})]
+    crash = Step(at, "crash", {"node": node, "power": fault != "crash"})
+    return [crash, Step(end, "restart", {"node": node, "lose_disk": fault == "wipe"})]

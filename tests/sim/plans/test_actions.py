@@ -1,4 +1,4 @@
-"""What can happen in a plan: every fault as data."""
+"""Tests for the plan actions and the validation of their arguments."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from coterie.sim.search.reductions import units
 
 NAMES = {"n0", "n1", "n2"}
 
-GOOD: list[tuple[str, dict[str, Any]]] = [
+VALID_STEPS: list[tuple[str, dict[str, Any]]] = [
     ("arrive", {"node": "n0", "topic": "lobby", "entry": "ann"}),
     ("depart", {"node": "n0", "topic": "lobby", "entry": "ann"}),
     ("offer", {"node": "n0", "name": "web"}),
@@ -101,34 +101,38 @@ GOOD: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
-def act(sim: Simulation, name: str, arguments: dict[str, Any]) -> bool:
+def perform(sim: Simulation, name: str, arguments: dict[str, Any]) -> bool:
     ACTIONS[name].check(arguments, {node.name for node in sim.nodes})
     return ACTIONS[name].perform(sim, **arguments)
 
 
-def test_every_action_happens() -> None:
+def test_every_action_takes_effect() -> None:
     sim = Simulation(nodes=3, seed=7, boot=False)
-    assert act(sim, "configure", {"node": "n0", "expects_all": True})
+    assert perform(sim, "configure", {"node": "n0", "expects_all": True})
     sim.boot()
     sim.run(5.0)
-    assert act(sim, "offer", {"node": "n1", "name": "web"})
-    assert act(sim, "increment", {"node": "n1", "name": "erased", "amount": 1})
-    assert act(sim, "erase", {"node": "n1", "name": "erased"})
+    assert perform(sim, "offer", {"node": "n1", "name": "web"})
+    assert perform(sim, "increment", {"node": "n1", "name": "erased", "amount": 1})
+    assert perform(sim, "erase", {"node": "n1", "name": "erased"})
     sim.run(10.0)
-    assert act(sim, "purge", {"node": "n1", "name": "erased"})
-    seen = {"configure", "purge", *(name for name, arguments in GOOD if act(sim, name, arguments))}
-    # Nobody is missed yet, and nobody has confirmed the new secret.
+    assert perform(sim, "purge", {"node": "n1", "name": "erased"})
+    seen = {
+        "configure",
+        "purge",
+        *(name for name, arguments in VALID_STEPS if perform(sim, name, arguments)),
+    }
+    # No member is suspected yet, and no member has confirmed the new secret.
     assert seen == set(ACTIONS) - {"force_leave", "remove_secret"}
     sim.run(5.0)
 
 
-def test_changes_are_made_to_the_value_that_is_meant() -> None:
+def test_write_actions_modify_the_intended_value() -> None:
     sim = Simulation(nodes=3, seed=7)
     sim.run(5.0)
     node = sim["n0"]
-    for name, arguments in GOOD:
+    for name, arguments in VALID_STEPS:
         if ACTIONS[name].data:
-            assert act(sim, name, arguments), (name, arguments)
+            assert perform(sim, name, arguments), (name, arguments)
     assert node.map("m").value == {"k": 1, "l": [{"deep": True}]}
     assert node.counter("c").value == 0
     assert node.open_value("g", GCounter).value == 2
@@ -140,88 +144,89 @@ def test_changes_are_made_to_the_value_that_is_meant() -> None:
     assert node.set("s").value == frozenset()
 
 
-def test_moves_are_whole_and_names_are_dropped() -> None:
+def test_move_is_atomic_and_drop_removes_the_name() -> None:
     sim = Simulation(nodes=3, seed=7)
     sim.run(5.0)
     for amount, regret in ((3, False), (5, True)):
-        given = {"node": "n0", "amount": amount, "source": "a", "target": "b", "regret": regret}
-        assert act(sim, "move", given)
+        fields = {"node": "n0", "amount": amount, "source": "a", "target": "b", "regret": regret}
+        assert perform(sim, "move", fields)
     sim.run(2.0)
-    assert act(sim, "drop", {"node": "n1", "name": "account a"})
-    assert not act(sim, "drop", {"node": "n1", "name": "account a"})
+    assert perform(sim, "drop", {"node": "n1", "name": "account a"})
+    assert not perform(sim, "drop", {"node": "n1", "name": "account a"})
     sim.run(2.0)
     assert sim["n2"].names() == {"account b": "counter", "ledger": "map"}
     assert sim["n2"].counter("account b").value == 3
 
 
-def test_a_change_that_cannot_be_made_is_left_out() -> None:
+def test_impossible_write_is_skipped() -> None:
     sim = Simulation(nodes=3, seed=7)
     sim.run(5.0)
     stock = {"name": "stock", "type": "bounded"}
-    assert act(sim, "increment", {"node": "n0", "amount": 5, **stock})
-    assert not act(sim, "decrement", {"node": "n0", "amount": 6, **stock})
-    assert not act(sim, "decrement", {"node": "n1", "amount": 1, **stock})
-    handing = {"node": "n0", "name": "stock", "to": "n1"}
-    assert not act(sim, "transfer", {**handing, "amount": 6})
-    assert act(sim, "transfer", {**handing, "amount": 2})
+    assert perform(sim, "increment", {"node": "n0", "amount": 5, **stock})
+    assert not perform(sim, "decrement", {"node": "n0", "amount": 6, **stock})
+    assert not perform(sim, "decrement", {"node": "n1", "amount": 1, **stock})
+    transfer = {"node": "n0", "name": "stock", "to": "n1"}
+    assert not perform(sim, "transfer", {**transfer, "amount": 6})
+    assert perform(sim, "transfer", {**transfer, "amount": 2})
     sim.run(2.0)
-    assert act(sim, "decrement", {"node": "n1", "amount": 2, **stock})
-    assert not act(sim, "increment", {"node": "n1", "amount": 1, "name": "stock"})  # its type
-    assert not act(sim, "remove", {"node": "n0", "name": "s", "element": "never there"})
-    assert not act(sim, "delete", {"node": "n0", "type": "ormap", "name": "o", "key": "never"})
-    act(sim, "crash", {"node": "n1"})
-    sim.run(20.0)  # until n0 knows
-    assert not act(sim, "transfer", {**handing, "amount": 1})
-    assert not act(sim, "enable", {"node": "n1", "name": "f"})
+    assert perform(sim, "decrement", {"node": "n1", "amount": 2, **stock})
+    # This step uses the default type, which does not match the bounded counter.
+    assert not perform(sim, "increment", {"node": "n1", "amount": 1, "name": "stock"})
+    assert not perform(sim, "remove", {"node": "n0", "name": "s", "element": "never there"})
+    assert not perform(sim, "delete", {"node": "n0", "type": "ormap", "name": "o", "key": "never"})
+    perform(sim, "crash", {"node": "n1"})
+    sim.run(20.0)  # Wait for n0 to detect the failure.
+    assert not perform(sim, "transfer", {**transfer, "amount": 1})
+    assert not perform(sim, "enable", {"node": "n1", "name": "f"})
     assert sim["n0"].bounded("stock").rights == 3
 
 
-def test_a_node_restarts_from_what_a_plan_kept_or_from_the_disk_of_another() -> None:
+def test_node_restarts_from_a_named_snapshot_or_a_cloned_disk() -> None:
     sim = Simulation(nodes=3, seed=7)
     sim.run(5.0)
     sim["n1"].set("s").add("early")
     sim.run(2.0)
-    act(sim, "snapshot", {"node": "n1", "name": "then"})
+    perform(sim, "snapshot", {"node": "n1", "name": "then"})
     sim["n1"].set("s").add("late")
     sim.run(2.0)
-    act(sim, "crash", {"node": "n1"})
+    perform(sim, "crash", {"node": "n1"})
     sim.partition({"n1"})
-    assert act(sim, "restart", {"node": "n1", "snapshot": "then"})
+    assert perform(sim, "restart", {"node": "n1", "snapshot": "then"})
     assert sim["n1"].set("s").value == {"early"}
-    act(sim, "crash", {"node": "n1"})
-    assert act(sim, "restart", {"node": "n1", "clone": "n2", "lose_disk": True})
+    perform(sim, "crash", {"node": "n1"})
+    assert perform(sim, "restart", {"node": "n1", "clone": "n2", "lose_disk": True})
     assert sim["n1"].set("s").value == {"early", "late"}
 
 
-def test_volumes_come_back_under_other_names_with_all_that_was_theirs() -> None:
+def test_swapped_disks_keep_their_counter_rights() -> None:
     sim = Simulation(nodes=3, seed=7)
     sim.run(12.0)
     for node, amount in (("n1", 10), ("n2", 5)):
-        act(sim, "increment", {"node": node, "name": "b", "type": "bounded", "amount": amount})
+        perform(sim, "increment", {"node": node, "name": "b", "type": "bounded", "amount": amount})
     sim.run(2.0)
-    act(sim, "crash", {"node": "n1"})
-    assert not act(sim, "swap", {"a": "n1", "b": "n2"}), "n2 runs"
-    act(sim, "crash", {"node": "n2"})
-    assert act(sim, "swap", {"a": "n1", "b": "n2"})
+    perform(sim, "crash", {"node": "n1"})
+    assert not perform(sim, "swap", {"a": "n1", "b": "n2"}), "n2 is still running"
+    perform(sim, "crash", {"node": "n2"})
+    assert perform(sim, "swap", {"a": "n1", "b": "n2"})
     for node in ("n1", "n2"):
-        act(sim, "restart", {"node": node})
+        perform(sim, "restart", {"node": node})
     sim.run(10.0)
     assert [sim[node].bounded("b").rights for node in ("n0", "n1", "n2")] == [0, 5, 10]
     sim.check()
 
 
-def test_what_has_no_effect_when_its_turn_comes_is_left_out() -> None:
+def test_step_without_effect_is_skipped() -> None:
     sim = Simulation(nodes=3, seed=7)
     sim.run(5.0)
-    assert not act(sim, "mend", {"name": "never cut"})
-    assert not act(sim, "restart", {"node": "n1"})
-    act(sim, "crash", {"node": "n1"})
-    assert not act(sim, "restart", {"node": "n1", "snapshot": "never taken"})
+    assert not perform(sim, "mend", {"name": "never cut"})
+    assert not perform(sim, "restart", {"node": "n1"})
+    perform(sim, "crash", {"node": "n1"})
+    assert not perform(sim, "restart", {"node": "n1", "snapshot": "never taken"})
     assert not sim["n1"].running
 
 
 @pytest.mark.parametrize(
-    ("name", "arguments", "words"),
+    ("name", "arguments", "message"),
     [
         ("drift", {"node": "n1", "rate": -2}, "drift"),
         ("drift", {"node": "n9", "rate": 0}, "no node 'n9'"),
@@ -230,37 +235,41 @@ def test_what_has_no_effect_when_its_turn_comes_is_left_out() -> None:
         ("jump", {"node": "n1", "seconds": -1, "monotonic": True}, "only moves forward"),
         ("slow", {"node": "n1", "seconds": -1}, "seconds"),
         ("slow", {"node": "n1", "seconds": 1, "inbox": 0}, "inbox"),
-        ("slow", {"node": "n1"}, "needs seconds"),
+        ("slow", {"node": "n1"}, "requires seconds"),
         ("rebind", {"node": "n1", "forwarded": 1}, "forwarded"),
         ("disk", {"node": "n1", "torn": 2}, "torn"),
         ("disk", {"node": "n1", "size": 2}, "unknown argument 'size'"),
         ("rot", {"node": "n1", "records": 0}, "records"),
-        ("snapshot", {"node": "n1"}, "needs name"),
+        ("snapshot", {"node": "n1"}, "requires name"),
         ("restart", {"node": "n1", "clone": "n7"}, "no node 'n7'"),
         ("cut", {"name": "a", "pairs": [["n0", "n0"]]}, "in two"),
         ("cut", {"name": "a", "pairs": [["n0"]]}, "pairs"),
         ("cut", {"name": "a", "pairs": "n0n1"}, "pairs"),
         ("cut", {"name": "a", "pairs": [["n0", "n1"]], "flap": -1}, "flap"),
-        ("sever", {"name": "a", "shape": "star", "nodes": ["n0", "n1"]}, "no shape 'star'"),
-        ("sever", {"name": "a", "shape": [], "nodes": ["n0", "n1"]}, "no shape"),
+        ("sever", {"name": "a", "shape": "star", "nodes": ["n0", "n1"]}, "unknown shape 'star'"),
+        ("sever", {"name": "a", "shape": [], "nodes": ["n0", "n1"]}, "unknown shape"),
         ("sever", {"name": "a", "shape": "ring", "nodes": ["n0"]}, "two nodes"),
         ("sever", {"name": "a", "shape": "ring", "nodes": ["n0", "n0"]}, "in two"),
         ("link", {"a": "n0", "b": "n1", "burst": 2}, "burst"),
         ("link", {"a": "n0", "b": "n1", "los": 1}, "unknown argument 'los'"),
-        ("link", {"a": "n1", "b": "n1"}, "two nodes, not n1 twice"),
-        ("fate", {"a": "n1", "b": "n1"}, "two nodes, not n1 twice"),
+        ("link", {"a": "n1", "b": "n1"}, "different nodes, got n1 twice"),
+        ("fate", {"a": "n1", "b": "n1"}, "different nodes, got n1 twice"),
         ("increment", {"node": "n1", "name": "c", "amount": 2**63}, "to 2.*63 - 1"),
         ("increment", {"node": "n1", "name": "c" * 600, "amount": 1}, "at most 512 bytes"),
         ("update", {"node": "n1", "name": "m", "entries": {"k" * 600: 1}}, "at most 512 bytes"),
         ("increment", {"node": "n1", "name": "\ud800", "amount": 1}, "cannot be encoded"),
         ("broadcast", {"node": "n1", "topic": "\ud800"}, "cannot be encoded"),
         ("broadcast", {"node": "n1", "topic": "t", "times": 10**9}, "from 1 to 10000"),
-        ("add", {"node": "n1", "name": "s", "element": 1}, "text"),
+        ("add", {"node": "n1", "name": "s", "element": 1}, "must be a string"),
         ("add", {"node": "n1", "name": "s", "type": "map", "element": "x"}, "one of set"),
         ("increment", {"node": "n1", "name": "c", "type": [], "amount": 1}, "one of counter, gc"),
         ("put", {"node": "n1", "name": "m", "key": "k", "value": {1: 2}}, "plain data"),
-        ("put", {"node": "n1", "name": "m", "key": "k", "value": 1, "path": "a"}, "no map within"),
-        ("update", {"node": "n1", "name": "m", "entries": [1]}, "table of texts"),
+        (
+            "put",
+            {"node": "n1", "name": "m", "key": "k", "value": 1, "path": "a"},
+            "map cannot be nested",
+        ),
+        ("update", {"node": "n1", "name": "m", "entries": [1]}, "table with string keys"),
         ("update", {"node": "n1", "name": "m", "entries": {"k": {1, 2}}}, "plain data"),
         ("transfer", {"node": "n1", "name": "b", "amount": 1, "to": "n7"}, "no node 'n7'"),
         ("reset", {"node": "n1", "name": "c", "amount": 1}, "unknown argument 'amount'"),
@@ -269,33 +278,33 @@ def test_what_has_no_effect_when_its_turn_comes_is_left_out() -> None:
         ("broadcast", {"node": "n1", "topic": "t", "payload": "x" * 401}, "400 bytes"),
         ("broadcast", {"node": "n1", "topic": "t", "payload": {1: 2}}, "plain data"),
         ("broadcast", {"node": "n1", "topic": "t", "times": 0}, "from 1"),
-        ("query", {"node": "n1", "topic": "t"}, "needs timeout"),
+        ("query", {"node": "n1", "topic": "t"}, "requires timeout"),
         ("query", {"node": "n1", "topic": "t", "timeout": 0.0}, "0.001 to 3600 s"),
         ("query", {"node": "n1", "topic": "t", "timeout": 1.0, "only": ["n7"]}, "no node 'n7'"),
         ("query", {"node": "n1", "topic": "t", "timeout": 1.0, "only": "n0"}, "list of nodes"),
         ("query", {"node": "n1", "topic": "t", "timeout": 1.0, "relays": 5}, "0 to 4"),
-        ("set_tags", {"node": "n1", "tags": {"a": 1}}, "table of texts"),
+        ("set_tags", {"node": "n1", "tags": {"a": 1}}, "table of strings"),
         ("set_tags", {"node": "n1", "tags": {"a": "x" * 100_000}}, "bytes in all"),
         ("force_leave", {"node": "n1", "who": "n7"}, "no node 'n7'"),
         ("expel", {"node": "n1", "who": "n7", "secret": "s"}, "no node 'n7'"),
-        ("add_secret", {"node": "n1", "secret": 7}, "is text"),
-        ("lie", {"node": "n1", "what": "praise", "about": "n0"}, "no lie 'praise'"),
-        ("sharded", {"node": "n1", "verb": "sort", "key": "k"}, "no verb 'sort'"),
+        ("add_secret", {"node": "n1", "secret": 7}, "must be a string"),
+        ("lie", {"node": "n1", "what": "praise", "about": "n0"}, "unknown lie 'praise'"),
+        ("sharded", {"node": "n1", "verb": "sort", "key": "k"}, "unknown verb 'sort'"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(name: str, arguments: dict[str, Any], words: str) -> None:
-    with pytest.raises(SimError, match=words):
+def test_invalid_arguments_are_rejected(name: str, arguments: dict[str, Any], message: str) -> None:
+    with pytest.raises(SimError, match=message):
         ACTIONS[name].check(arguments, NAMES)
 
 
-def test_an_action_that_ends_one_that_does_not_exist_is_refused() -> None:
+def test_action_that_ends_an_unknown_action_is_rejected() -> None:
     check_ends(ACTIONS)
     bad = replace(ACTIONS["resume"], ends=["sleep"])
-    with pytest.raises(TypeError, match="the action resume ends 'sleep', and there is no such"):
+    with pytest.raises(TypeError, match="the action resume ends the unknown action 'sleep'"):
         check_ends(ACTIONS | {"resume": bad})
 
 
-def test_a_new_action_works_without_further_rows() -> None:
+def test_new_action_needs_only_the_decorator() -> None:
     @action()
     def levitate(sim: Simulation, node: str) -> bool:
         return sim[node].running

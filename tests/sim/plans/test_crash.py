@@ -1,4 +1,4 @@
-"""An exception out of our own code: the violation of a promise, named by its type and its place."""
+"""Tests that an exception in coterie is reported as a violation, named by type and location."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from coterie.sim.search.shrink import Shrinker, judge
 from coterie.sim.simulation import Simulation
 from tests.sim.plans import drawn
 
-WHERE = "gossip.members.membership"
+MODULE = "gossip.members.membership"
 PLAN = Plan(nodes=3, seconds=30.0, steps=(Step(5.0, "crash", {"node": "n2"}),))
 
 
 def raising(error: Exception) -> Callable[..., None]:
-    """A function that our code calls, and should not have."""
+    """Return a replacement method that always raises `error`."""
 
     def fail(*_: object) -> None:
         raise error
@@ -30,21 +30,23 @@ def raising(error: Exception) -> Callable[..., None]:
     return fail
 
 
-def test_it_is_a_violation_with_the_node_the_moment_and_the_exception(
+def test_exception_becomes_a_violation_with_node_time_and_cause(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Membership, "_fail", raising(KeyError("n2")))
     outcome = play(PLAN)
     (violation,) = outcome.violations
-    assert violation.invariant.startswith(f"no-crash (KeyError in {WHERE}.Membership.")
-    assert violation.detail.startswith(f"KeyError: 'n2' ({WHERE}, line ")
+    assert violation.invariant.startswith(f"no-crash (KeyError in {MODULE}.Membership.")
+    assert violation.detail.startswith(f"KeyError: 'n2' ({MODULE}, line ")
     assert violation.node in {"n0", "n1"}
     assert violation.time == outcome.simulation.now > 5
     assert isinstance(violation.__cause__, KeyError)
     assert play(PLAN).trace_hash == outcome.trace_hash
 
 
-def test_what_a_user_did_is_at_the_node_of_the_user(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_a_write_is_attributed_to_the_writing_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(ORSet, "add", raising(ValueError("1\n2" + 500 * " 3")))
     step = Step(5.0, "add", {"node": "n1", "name": "s", "element": "e"})
     (violation,) = play(replace(PLAN, steps=(step,))).violations
@@ -54,21 +56,21 @@ def test_what_a_user_did_is_at_the_node_of_the_user(monkeypatch: pytest.MonkeyPa
     assert len(violation.detail) < 400
 
 
-def test_a_process_that_cannot_even_start_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_during_startup_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Peer, "start", raising(OSError("no")))
     (violation,) = play(PLAN).violations
     assert violation.invariant == "no-crash (OSError in sim.driver.Driver._boot)"
     assert (violation.node, violation.time) == ("n0", 0.0)
 
 
-def test_so_is_what_is_raised_by_looking_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_the_final_check_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Simulation, "violations", raising(IndexError("no")))
     (violation,) = play(PLAN).violations
     assert violation.invariant.startswith("no-crash (IndexError in ")
     assert violation.node == "no node"
 
 
-def test_a_wrong_call_is_the_callers() -> None:
+def test_sim_error_propagates_to_the_caller() -> None:
     def begin(_: Simulation) -> None:
         raise SimTimeout("not yet")
 
@@ -76,24 +78,24 @@ def test_a_wrong_call_is_the_callers() -> None:
         play(PLAN, begin=begin)
 
 
-def test_another_exception_or_another_place_is_another_bug(
+def test_different_exception_type_or_location_is_a_different_failure(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Membership, "_fail", raising(KeyError("n2")))
     failure = judge()(PLAN)
     assert failure is not None
-    same = judge(failure.invariant)
-    assert same(PLAN) == failure
+    same_failure = judge(failure.invariant)
+    assert same_failure(PLAN) == failure
     monkeypatch.setattr(Membership, "_fail", raising(ValueError("n2")))
     assert judge()(PLAN) is not None
-    assert same(PLAN) is None
+    assert same_failure(PLAN) is None
     monkeypatch.undo()
     monkeypatch.setattr(Peer, "receive", raising(KeyError("n2")))
     assert judge()(PLAN) is not None
-    assert same(PLAN) is None
+    assert same_failure(PLAN) is None
 
 
-def test_a_plan_shrinks_to_what_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plan_shrinks_to_the_step_that_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ORSet, "discard", raising(RuntimeError("no")))
     plan = drawn(3)
     failure = judge()(plan)

@@ -1,4 +1,4 @@
-"""A core that is healed agrees, or it is said what it waits for."""
+"""Tests that a healed core converges, or that the violation explains why it does not."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import pytest
 from coterie.gossip.replication.push_pull import Replication
 from coterie.sim import Simulation
 from coterie.sim.environment.network import Faults
-from coterie.sim.plans.liveness import connected, healed, waiting
+from coterie.sim.plans.liveness import convergence_problems, heal_core, is_connected
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import play
 
-TROUBLE = (
+FAULTY_STEPS = (
     Step(5.0, "increment", {"node": "n1", "name": "visitors", "amount": 3}),
     Step(6.0, "crash", {"node": "n2", "power": True}),
     Step(7.0, "pause", {"node": "n3"}),
@@ -22,72 +22,75 @@ TROUBLE = (
 )
 
 
-def plan(seed: int, steps: tuple[Step, ...] = TROUBLE) -> Plan:
+def plan(seed: int, steps: tuple[Step, ...] = FAULTY_STEPS) -> Plan:
     return Plan(seconds=20.0, seed=seed, faults=Faults(loss=0.2), settle=60.0, steps=steps)
 
 
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))]
 )
-def test_a_core_agrees_after_any_trouble(seed: int) -> None:
+def test_core_converges_after_faults(seed: int) -> None:
     result = play(plan(seed))
     assert result.violations == ()
     assert result.marks["settled"] == 1
     assert 20 < result.simulation.now < 80
 
 
-def test_the_core_is_a_majority_of_the_seed_and_the_others_are_cut_off() -> None:
+def test_core_is_a_seeded_majority_and_other_nodes_are_cut_off() -> None:
     sizes = set[int]()
     for seed in (1, 3, 11):
         sim = Simulation(nodes=5, seed=seed)
         sim.run(5.0)
-        core = healed(sim)
+        core = heal_core(sim)
         again = Simulation(nodes=5, seed=seed)
         again.run(5.0)
-        assert core == healed(again)
+        assert core == heal_core(again)
         sizes.add(len(core))
         sim.run(60.0)
-        assert list(waiting(sim, core)) == []
+        assert list(convergence_problems(sim, core)) == []
         for node in sim.nodes:
-            others = [name for name, state in node.members().items() if state == "alive"]
-            assert (node.name in core) == (others == core)
+            alive = [name for name, state in node.members().items() if state == "alive"]
+            assert (node.name in core) == (alive == core)
     assert sizes >= {3, 5}
 
 
-def test_what_comes_after_the_end_of_the_plan_is_left_out() -> None:
+def test_step_after_the_end_of_the_plan_is_skipped() -> None:
     late = Step(21.0, "crash", {"node": "n0"})
-    result = play(plan(1, (*TROUBLE, late)))
+    result = play(plan(1, (*FAULTY_STEPS, late)))
     assert result.violations == ()
     assert "crash (nothing to do)" not in result.marks
     assert result.marks["crash"] == 1
 
 
-def test_it_says_what_it_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    def never(self: Replication, *_: Any) -> None:
+def test_violation_lists_the_missing_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+    def discard_updates(self: Replication, *_: Any) -> None:
         self._unpushed.clear()
 
-    monkeypatch.setattr(Replication, "push", never)
-    monkeypatch.setattr(Replication, "_fall_behind", never)
+    monkeypatch.setattr(Replication, "push", discard_updates)
+    monkeypatch.setattr(Replication, "_fall_behind", discard_updates)
     (found,) = play(plan(1)).violations
     assert found.invariant == "live"
     assert found.time == 80
     assert "60 s after " in found.detail
-    assert "n0 lacks 4 events of n1 in boot 1" in found.detail
+    assert "n0 is missing 4 updates of n1 in boot 1" in found.detail
 
 
-def test_members_that_hold_each_other_for_failed_are_named() -> None:
+def test_problems_name_the_members_with_wrong_views() -> None:
     sim = Simulation(nodes=3)
     sim.run(5.0)
     sim.partition({"n0"})
     sim.run(30.0)
-    assert "n0 still holds n1 failed" in list(waiting(sim, ["n0", "n1", "n2"]))
-    assert "n1 still holds n2 alive, which is cut off" in list(waiting(sim, ["n0", "n1"]))
+    assert "n0 still considers n1 failed" in list(convergence_problems(sim, ["n0", "n1", "n2"]))
+    assert "n1 still considers n2 alive, although it is cut off" in list(
+        convergence_problems(sim, ["n0", "n1"])
+    )
     sim["n2"].crash()
-    assert "n2 does not run: it ended" in list(waiting(sim, ["n0", "n1", "n2"]))
+    assert "n2 is not running: it exited" in list(convergence_problems(sim, ["n0", "n1", "n2"]))
 
 
-def test_those_who_never_heard_of_each_other_are_no_cluster() -> None:
+def test_nodes_without_each_others_addresses_are_not_connected() -> None:
     sim = Simulation(nodes=3, faults=Faults(loss=1.0))
     sim.run(5.0)
-    assert not connected(sim, ["n1", "n2"])  # both were given the address of n0 alone
-    assert connected(sim, ["n0", "n1", "n2"])
+    # n1 and n2 know only the address of n0.
+    assert not is_connected(sim, ["n1", "n2"])
+    assert is_connected(sim, ["n0", "n1", "n2"])

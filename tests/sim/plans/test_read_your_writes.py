@@ -1,4 +1,4 @@
-"""What users were told of a change has to be there: a lie of any type is noticed by its user."""
+"""Tests that the read-your-writes check detects a lost write to any type of value."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from coterie.crdt import (
 from coterie.crdt.counter import PNCounter
 from coterie.sim.plans.actions import CHANGES
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.read_your_writes import AFTER
+from coterie.sim.plans.read_your_writes import EXPECTED_AFTER
 from coterie.sim.plans.runner import play
-from tests.sim.plans.test_actions import GOOD
+from tests.sim.plans.test_actions import VALID_STEPS
 
-LIES: list[tuple[type, str, str, dict[str, Any]]] = [
+DISABLED_METHODS: list[tuple[type, str, str, dict[str, Any]]] = [
     (PNCounter, "reset", "reset", {"name": "c"}),
     (GCounter, "increment", "increment", {"name": "g", "type": "gcounter", "amount": 2}),
     (BoundedCounter, "increment", "increment", {"name": "b", "type": "bounded", "amount": 2}),
@@ -40,9 +40,9 @@ LIES: list[tuple[type, str, str, dict[str, Any]]] = [
     (LWWMap, "update", "update", {"name": "m", "entries": {"k": 5}}),
     (ORMap, "delete", "delete", {"name": "o", "type": "ormap", "key": "a"}),
 ]
-"""A method that does nothing when it is called, and the change that it is called for."""
+"""The class and method to turn into a no-op, and a step that calls the method."""
 
-BEFORE = (
+SETUP_STEPS = (
     ("increment", {"name": "c", "amount": 3}),
     ("increment", {"name": "b", "type": "bounded", "amount": 3}),
     ("enable", {"name": "on"}),
@@ -52,39 +52,45 @@ BEFORE = (
 )
 
 
-def broken(*changes: tuple[str, dict[str, Any]]) -> set[str]:
-    """What a run with these changes at one node, one after the other, breaks."""
+def violated_invariants(*changes: tuple[str, dict[str, Any]]) -> set[str]:
+    """Apply `changes` in order at a single node, and return the names of the violated
+    invariants.
+    """
     steps = (
-        Step(float(at), do, {"node": "n0"} | given) for at, (do, given) in enumerate(changes, 1)
+        Step(float(at), do, {"node": "n0"} | arguments)
+        for at, (do, arguments) in enumerate(changes, 1)
     )
     plan = Plan(nodes=2, seconds=len(changes) + 1.0, steps=tuple(steps))
     return {found.invariant for found in play(plan).violations}
 
 
-@pytest.mark.parametrize(("kind", "method", "do", "given"), LIES)
-def test_a_change_that_does_nothing_is_noticed(
-    kind: type, method: str, do: str, given: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("kind", "method", "do", "arguments"), DISABLED_METHODS)
+def test_write_without_effect_is_detected(
+    kind: type, method: str, do: str, arguments: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert broken(*BEFORE, (do, given)) == set()
-    honest: Callable[..., Any] = vars(kind)[method]
-    change = [value for name, value in given.items() if name not in {"name", "type"}]
+    assert violated_invariants(*SETUP_STEPS, (do, arguments)) == set()
+    original: Callable[..., Any] = vars(kind)[method]
+    change = [value for name, value in arguments.items() if name not in {"name", "type"}]
 
-    def idle(self: Any, *told: Any) -> Any:
-        return None if [*told][:1] == change[:1] else honest(self, *told)
+    def ignore_write(self: Any, *args: Any) -> Any:
+        return None if [*args][:1] == change[:1] else original(self, *args)
 
-    monkeypatch.setattr(kind, method, idle)
-    assert "own-write" in broken(*BEFORE, (do, given))
-
-
-def test_nobody_is_accused_whatever_is_changed() -> None:
-    assert broken(*((do, given) for do, given in GOOD if do in CHANGES)) == set()
+    monkeypatch.setattr(kind, method, ignore_write)
+    assert "own-write" in violated_invariants(*SETUP_STEPS, (do, arguments))
 
 
-def test_users_know_what_each_change_does() -> None:
-    assert AFTER.keys() == CHANGES.keys()
+def test_correct_writes_cause_no_violation() -> None:
+    assert (
+        violated_invariants(*((do, arguments) for do, arguments in VALID_STEPS if do in CHANGES))
+        == set()
+    )
 
 
-def test_a_value_that_does_not_equal_itself_is_no_lie() -> None:
+def test_every_write_action_has_a_model() -> None:
+    assert EXPECTED_AFTER.keys() == CHANGES.keys()
+
+
+def test_nan_value_causes_no_violation() -> None:
     nan = float("nan")
-    assert broken(("assign", {"name": "r", "value": nan})) == set()
-    assert broken(("put", {"name": "m", "key": "k", "value": [nan]})) == set()
+    assert violated_invariants(("assign", {"name": "r", "value": nan})) == set()
+    assert violated_invariants(("put", {"name": "m", "key": "k", "value": [nan]})) == set()

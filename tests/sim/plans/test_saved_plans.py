@@ -1,4 +1,4 @@
-"""Plans in files, as people and programs save them."""
+"""Tests for loading plan files, including files saved by text editors."""
 
 import json
 
@@ -13,7 +13,7 @@ JSON = json.dumps({"nodes": 3, "seconds": 7, "steps": [{"at": 2, "do": "crash", 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize(("name", "text"), [("a.toml", TOML), ("a.TOML", TOML), ("a.json", JSON)])
-def test_a_plan_is_read_in_every_usual_encoding(tmp_path, name, text, encoding):
+def test_plan_loads_from_common_unicode_encodings(tmp_path, name, text, encoding):
     file = tmp_path / name
     file.write_bytes(text.encode(encoding))
     plan = load(file).plan
@@ -22,21 +22,21 @@ def test_a_plan_is_read_in_every_usual_encoding(tmp_path, name, text, encoding):
 
 @pytest.mark.parametrize("name", ["a.toml", "a.json"])
 @pytest.mark.parametrize("content", [b"", b"\n \r\n", b"\xef\xbb\xbf"])
-def test_an_empty_file_is_no_plan(tmp_path, name, content):
+def test_empty_file_is_rejected(tmp_path, name, content):
     (tmp_path / name).write_bytes(content)
     with pytest.raises(PlanError, match=r"a\.(toml|json): is empty"):
         load(tmp_path / name)
 
 
-def test_a_file_that_says_nothing_is_no_plan(tmp_path):
+def test_file_without_settings_is_rejected(tmp_path):
     (tmp_path / "a.toml").write_text("# nodes = 3\n")
     (tmp_path / "a.json").write_text("{}")
     for name in ("a.toml", "a.json"):
-        with pytest.raises(PlanError, match="says nothing of a run"):
+        with pytest.raises(PlanError, match="has no settings"):
             load(tmp_path / name)
 
 
-def test_a_file_in_another_encoding_is_refused(tmp_path):
+def test_latin1_file_is_rejected(tmp_path):
     (tmp_path / "a.toml").write_bytes("# Käfer\nnodes = 3\n".encode("latin-1"))
     with pytest.raises(PlanError, match=r"a\.toml: .*codec can't decode"):
         load(tmp_path / "a.toml")

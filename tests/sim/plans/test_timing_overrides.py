@@ -1,4 +1,4 @@
-"""The constants of a plan: a few of them set, in seconds, and nothing that cannot be."""
+"""Tests for a plan's overrides of `Timing`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.errors import SimError
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.runner import play
-from coterie.sim.plans.timing_overrides import COUNTS, COUNTS_FROM_ZERO, FACTORS, tuned
+from coterie.sim.plans.timing_overrides import FACTORS, NON_NEGATIVE_COUNTS, POSITIVE_COUNTS, tuned
 
 
-def test_what_is_left_out_is_as_usual() -> None:
+def test_omitted_settings_keep_their_defaults() -> None:
     assert tuned({}) == Timing.lan()
     timing = tuned({"probe_interval": 2, "push_delay": 0.5, "gossip_fanout": 1})
     assert (timing.probe_interval, timing.push_delay) == (2 * SECOND, SECOND // 2)
@@ -22,32 +22,33 @@ def test_what_is_left_out_is_as_usual() -> None:
     assert timing.pull_delay == Timing.lan().pull_delay
 
 
-def test_what_is_not_a_time_is_below_any_time() -> None:
-    no_times = COUNTS | COUNTS_FROM_ZERO | FACTORS | {"coordinated"}
+def test_every_setting_that_is_not_a_duration_is_classified() -> None:
+    """Durations are in nanoseconds, so any default below a millisecond is a count or a factor."""
+    non_durations = POSITIVE_COUNTS | NON_NEGATIVE_COUNTS | FACTORS | {"coordinated"}
     for name in Timing.__slots__:
-        assert (getattr(Timing.lan(), name) < SECOND // 1000) == (name in no_times)
+        assert (getattr(Timing.lan(), name) < SECOND // 1000) == (name in non_durations)
 
 
 @pytest.mark.parametrize(
-    ("overrides", "sentence"),
+    ("overrides", "message"),
     [
-        ({"patience": 1}, "timing: unknown constant 'patience'; known are probe_interval"),
-        ({"gossip_fanout": 1.5}, "timing: gossip_fanout is a number from 1, not 1.5"),
+        ({"bogus": 1}, "timing: unknown setting 'bogus'; expected one of probe_interval"),
+        ({"gossip_fanout": 1.5}, "timing: gossip_fanout must be an integer >= 1, got 1.5"),
         ({"gossip_fanout": 0}, "timing: gossip_fanout must be positive"),
-        ({"push_delay": -1}, "timing: push_delay is a number of seconds from 0, not -1"),
+        ({"push_delay": -1}, "timing: push_delay must be a non-negative number of seconds, got -1"),
         ({"push_delay": 0}, "timing: push_delay must be positive"),
         ({"probe_timeout": 3}, "timing: probe_timeout must be shorter than probe_interval"),
     ],
 )
-def test_what_cannot_be_meant(overrides: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(SimError, match=sentence):
+def test_invalid_override_is_rejected(overrides: dict[str, Any], message: str) -> None:
+    with pytest.raises(SimError, match=message):
         tuned(overrides)
-    with pytest.raises(SimError, match=sentence):
+    with pytest.raises(SimError, match=message):
         Plan(timing=overrides)
 
 
-def test_a_plan_runs_with_its_constants() -> None:
-    patient = Plan(nodes=3, seconds=30, timing={"probe_interval": 10})
-    usual, rare = play(Plan(nodes=3, seconds=30)), play(patient)
-    assert rare.simulation.messages < usual.simulation.messages
-    assert Plan.from_data(patient.to_data()) == patient
+def test_plan_runs_with_its_timing_overrides() -> None:
+    slow_plan = Plan(nodes=3, seconds=30, timing={"probe_interval": 10})
+    default_run, slow_run = play(Plan(nodes=3, seconds=30)), play(slow_plan)
+    assert slow_run.simulation.messages < default_run.simulation.messages
+    assert Plan.from_data(slow_plan.to_data()) == slow_plan

@@ -1,4 +1,4 @@
-"""The changes that users make meanwhile."""
+"""Tests for the random write workload."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ from random import Random
 
 from coterie.sim import Simulation
 from coterie.sim.plans.actions import ACTIONS, CHANGES
-from coterie.sim.plans.workload import RATE, WORK, Workload, change
+from coterie.sim.plans.workload import WORK, WRITES_PER_SECOND, Workload, change
 from coterie.sim.value_paths import KINDS
 
 
-def worked(seed: int) -> tuple[Simulation, Workload]:
+def run_workload(seed: int) -> tuple[Simulation, Workload]:
     sim = Simulation(nodes=3, seed=seed)
     workload = Workload(sim)
     sim.run(20.0)
     return sim, workload
 
 
-def test_a_workload_changes_every_type_at_the_stated_rate() -> None:
-    sim, workload = worked(seed=1)
-    assert workload.changes > 0.7 * RATE * 20
+def test_workload_writes_every_type_at_the_configured_rate() -> None:
+    sim, workload = run_workload(seed=1)
+    assert workload.changes > 0.7 * WRITES_PER_SECOND * 20
     assert set(sim["n0"].names().values()) == set(KINDS)
     assert sim["n0"].map("settings").value
     assert sim["n0"].ormap("catalogue").value
     sim.check()
 
 
-def test_every_change_of_every_type_is_drawn() -> None:
+def test_every_write_action_and_type_is_generated() -> None:
     drawn = {
         (kind, do, given.get("type", ""), "path" in given)
         for seed in range(300)
@@ -41,25 +41,25 @@ def test_every_change_of_every_type_is_drawn() -> None:
     }
 
 
-def test_what_is_drawn_can_be_meant() -> None:
+def test_generated_arguments_are_valid() -> None:
     for seed in range(200):
         for kind in WORK:
             do, given = change(Random(seed), kind, seed % 20, ["n0", "n1"], more=seed % 2 > 0)
             ACTIONS[do].check(given, {"n0", "n1"})
 
 
-def test_the_seed_decides_the_workload() -> None:
-    sim, _ = worked(seed=1)
-    again, _ = worked(seed=1)
-    other, _ = worked(seed=2)
+def test_seed_determines_the_workload() -> None:
+    sim, _ = run_workload(seed=1)
+    again, _ = run_workload(seed=1)
+    other, _ = run_workload(seed=2)
     assert sim.trace_hash == again.trace_hash
     assert sim["n1"].digest() == again["n1"].digest()
     assert sim["n1"].map("settings").value != other["n1"].map("settings").value
 
 
-def test_a_node_that_does_not_run_is_left_alone() -> None:
+def test_workload_skips_nodes_that_are_not_running() -> None:
     sim = Simulation(nodes=2, seed=1)
     workload = Workload(sim)
     sim["n1"].crash()
     sim.run(20.0)
-    assert 0.3 * RATE * 20 < workload.changes < 0.7 * RATE * 20
+    assert 0.3 * WRITES_PER_SECOND * 20 < workload.changes < 0.7 * WRITES_PER_SECOND * 20
