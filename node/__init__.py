@@ -1,16 +1,19 @@
-"""A member on a real machine, inside a program: `Node` (trio), `AsyncioNode` and `BlockingNode`.
-`public.py` lists what programs import from here.
+"""Cluster members that run inside an application: `Node` (trio), `AsyncioNode` and `BlockingNode`.
+
+`public.py` lists the names that this package exports.
 """
 
-import coterie.old_names  # noqa: F401  # finds modules that were here once
+# Importing this module installs the import hook for modules that have moved.
+import coterie.old_names  # noqa: F401
 
-TYPE_CHECKING = False  # as in `coterie/__init__.py`
+# Type checkers treat this name as true. Defining it here avoids importing `typing`.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from coterie.node.public import *  # noqa: F403
 else:
 
     def __getattr__(name: str) -> object:
-        """A module of this package, or a name in `public.py`, loaded when it is first used."""
+        """Import a submodule, or a name from `public.py`, on first use."""
         from importlib import import_module
 
         if name.startswith("_") and name != "__all__":

@@ -1,9 +1,9 @@
-"""Batches of a running node: what `with node.batch():` does, for each kind of node.
+"""Implements `with node.batch():` for all three node classes.
 
-The block of a batch must not wait for anything. In a trio program the store finds out when it does:
-another task writes, or the node works. A node in a thread of its own cannot work before the block
-ends, so threads simply take turns. A block that waits under asyncio would keep the node from
-working for as long; so the event loop ends its turn.
+The body of a batch must not await anything. Under trio, the store detects a violation when another
+task writes or the node does its own work. A threaded node is locked for the whole batch, so other
+threads simply wait. Under asyncio, a body that awaited would block the node's thread for the whole
+wait, so a callback on the event loop aborts the batch and releases the lock.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ from coterie.node.node_lock import NodeLock, SharedNodeLock, uninterrupted
 
 @uninterrupted
 class Batch(AbstractContextManager[None]):
-    """A batch of a store, whose begin and end are steps of its node."""
+    """Wraps a batch of the store, so that it begins and ends in critical sections of the node's
+    lock.
+    """
 
-    def __init__(self, door: NodeLock, batch: AbstractContextManager[None]) -> None:
-        self._door = door
+    def __init__(self, lock: NodeLock, batch: AbstractContextManager[None]) -> None:
+        self._door = lock
         self._batch = batch
 
     @changes(answer=REFUSED)
@@ -42,7 +44,7 @@ class Batch(AbstractContextManager[None]):
 
 
 def _running_loop() -> Any:
-    """The loop of this thread, if it is one of asyncio: which is not imported for that."""
+    """Return the calling thread's asyncio loop, or None, without importing asyncio."""
     asyncio = sys.modules.get("asyncio")
     try:
         return None if asyncio is None else asyncio.get_running_loop()
@@ -50,32 +52,32 @@ def _running_loop() -> Any:
         return None
 
 
-def _task() -> object:
-    """The task of asyncio that calls."""
+def _current_asyncio_task() -> object:
     return None if _running_loop() is None else sys.modules["asyncio"].current_task()
 
 
 @contextmanager
-def batch_in_turn(door: SharedNodeLock, store: Callable[[], Store]) -> Iterator[None]:
-    """A batch of a node in a thread of its own, whose turn begins when the block ends."""
-    waited = False
+def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iterator[None]:
+    """Run a batch on a threaded node. The node's thread is blocked until the block ends."""
+    aborted = False
 
-    def wait() -> None:
-        nonlocal waited
-        waited = True
-        opened.work()
-        door.mutex.release()
+    def abort() -> None:
+        """Abort the batch. The event loop calls this only if the body awaits something."""
+        nonlocal aborted
+        aborted = True
+        store.work()
+        lock.mutex.release()
 
-    with door.held():
-        opened = store()
+    with lock.held():
+        store = get_store()
         loop = _running_loop()
-        soon = None if loop is None or opened.in_batch else loop.call_soon(wait)
+        abort_handle = None if loop is None or store.in_batch else loop.call_soon(abort)
         try:
-            batch = opened.batch(_task)
-            with Batch(door, batch):
+            batch = store.batch(_current_asyncio_task)
+            with Batch(lock, batch):
                 yield
         finally:
-            if waited:
-                door.mutex.acquire()
-            elif soon is not None:
-                soon.cancel()
+            if aborted:
+                lock.mutex.acquire()
+            elif abort_handle is not None:
+                abort_handle.cancel()

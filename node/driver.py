@@ -1,9 +1,9 @@
 """Drives a `gossip.Peer` on a real socket, under trio.
 
-One task waits for the socket, one for the peer's next deadline. Neither holds any state of the
-protocol; `gossip/__init__.py` says what a peer asks of its driver. The socket is read without
-blocking for each datagram, and always before a deadline is judged: an answer that has arrived
-counts, however late this process is.
+One task waits for the socket, and a second task waits for the peer's next deadline. Neither task
+holds protocol state; `gossip/__init__.py` describes what a peer requires of its driver. The socket
+is non-blocking and is always drained before timers fire, so a response that has arrived counts even
+if this process was paused past the deadline.
 """
 
 from __future__ import annotations
@@ -37,162 +37,171 @@ log = logging.getLogger("coterie")
 P = ParamSpec("P")
 R = TypeVar("R")
 
-DATAGRAMS_AT_ONCE = 256
-"""Datagrams taken from the socket before other tasks run."""
+MAX_DATAGRAMS_PER_DRAIN = 256
+"""Maximum number of datagrams that are read before other tasks get to run."""
 
 TURN_NS = 10_000_000
-"""Nanoseconds after which a drain lets other tasks and threads run, however few datagrams it took:
-one with much data may take a millisecond."""
-
-DRAINS_MAX = 64
-"""Drains in a row before the timers run. Together they take more datagrams than the receive buffer
-holds, so a flood delays the timers and does not stop them.
+"""Maximum duration of a drain before other tasks and threads get to run. A single datagram with a
+lot of data can take a millisecond to process.
 """
 
-STALL_NS = 10_000_000
-"""Nanoseconds after which a drain counts as interrupted: there was a lot to take in, or this
-process was stopped meanwhile. More may have arrived, so it is done again.
+MAX_CONSECUTIVE_DRAINS = 64
+"""Maximum number of drains before the timers run. Together they read more datagrams than the
+receive buffer holds, so a flood delays the timers but cannot starve them.
 """
 
-SORTING_PAUSE = 0.02
-"""Seconds between two steps in which much new data is sorted and hashed, ahead of the first read. A
-step takes less, so most of the time is left to the program.
+DRAIN_STALL_NS = 10_000_000
+"""A drain that takes this long is repeated, because more datagrams may have arrived. Either there
+was a lot of input or the process was paused.
 """
 
-NO_WAY = (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL)
-"""Errors by which a machine says that nothing leads from our address to another."""
+INDEXING_INTERVAL_SECONDS = 0.02
+"""Interval between slices of the work that sorts and hashes new data ahead of the first read. A
+slice takes less time than this, which leaves most of the CPU to the application.
+"""
+
+NO_ROUTE_ERRNOS = (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL)
+"""Errors that mean that the destination cannot be reached from the socket's address."""
 
 WRITE_COALESCE_SECONDS = 0.002
-"""Seconds between two looks at what is written: writes in between are sent and saved together, and
-cost their callers no switch."""
+"""Minimum interval between flushes of local writes. Writes within an interval are sent and saved
+together, and cost their callers no task switch.
+"""
 
-QUIET_SECONDS = 600.0
-"""Seconds after which the log says again that this machine has lost the address of the socket."""
+LOST_ADDRESS_LOG_INTERVAL_SECONDS = 600.0
+"""Minimum interval between warnings that the host has lost the socket's address."""
 
-FOREIGN_MAX = 64
-"""The most addresses that are logged because none of ours reaches them."""
+MAX_UNREACHABLE_WARNINGS = 64
+"""Maximum number of destinations that are logged as unreachable from the local address."""
 
 
 @uninterrupted
 class Driver:
-    """One run of a peer: its socket, its timer, and its effects.
+    """Connects one run of a peer to its socket, its timer and its disk.
 
-    Datagrams go to the socket and records to the disk; `notify` gets the effects for users.
-    `blocked` are addresses with which no datagram is exchanged; its owner may change it.
+    Args:
+        blocked: Addresses whose datagrams are dropped in both directions. The caller may modify the
+            set later.
+        on_effect: Receives the effects that are meant for the application.
     """
 
     def __init__(
         self,
         peer: Peer,
-        machine: Machine,
+        system: Machine,
         sock: Socket,
         disk: Disk | None,
         blocked: AbstractSet[Address],
-        notify: Callable[[Any], None],
-        door: NodeLock,
+        on_effect: Callable[[Any], None],
+        lock: NodeLock,
     ) -> None:
         self.peer = peer
-        self._door = door
-        self.machine = machine
+        self._node_lock = lock
+        self.system = system
         self.sock = sock
         self.undelivered: Counter[str] = Counter()
-        """Datagrams that could not be sent or delivered, by the name of the error."""
+        """The number of datagrams that could not be sent or delivered, by error name."""
         self._disk = disk
         if disk is not None:
-            disk.recovered = {}  # the peer has taken them, and they may be large
+            # The peer has loaded these records, and they may be large.
+            disk.recovered = {}
         self._blocked = blocked
-        self._notify = notify
+        self._on_effect = on_effect
         self._effects: deque[Effect] = deque()
-        self.join_port_rotator = JoinPortRotator(machine, sock, self._receive_aside)
-        self._foreign: set[Address] = set()
-        self._silent_until = -math.inf
-        """When the log may say again that the socket's address is lost."""
-        self._announced = peer.address
+        self.join_port_rotator = JoinPortRotator(system, sock, self._on_join_response)
+        self._logged_unreachable: set[Address] = set()
+        self._next_lost_address_warning = -math.inf
+        self._advertised = peer.address
         self._woken = trio.Event()
         self._received = trio.Event()
         self._sleep = trio.CancelScope()
         self._due: int | None = None
-        self._woke, self._look_at = -math.inf, math.inf
-        """When the peer was woken last, and when it is because of a write."""
-        self._to_tell: deque[int] = deque()
-        """What the disk was given until each `Persist` of which the peer wants to be told."""
-        self._has_to_tell = trio.Event()
-        self._held_when_ready: int | None = None
-        """What the disk was given until the peer got ready; None before that."""
+        self._last_wake, self._flush_at = -math.inf, math.inf
+        """When the peer was last woken, and when it must next be woken to flush a write."""
+        self._awaiting_save: deque[int] = deque()
+        """The disk's write count at each `Persist` effect for which the peer wants a
+        confirmation.
+        """
+        self._save_requested = trio.Event()
+        self._writes_when_ready: int | None = None
+        """The disk's write count when the peer became ready, or None before then."""
 
     @property
     def is_saved(self) -> bool:
-        """Whether all that the peer held when it got ready is on its disk."""
-        held = self._held_when_ready
-        return self._disk is None or (held is not None and self._disk.has_saved(held))
+        """Whether all the data that the peer had when it became ready is on disk."""
+        writes = self._writes_when_ready
+        return self._disk is None or (writes is not None and self._disk.has_saved(writes))
 
     async def run_receiver(self) -> None:
-        """Take in datagrams for ever."""
+        """Receive datagrams until cancelled."""
         while True:
-            await self.machine.readable(self.sock)
+            await self.system.readable(self.sock)
             self.drain()
 
     async def run_timer(self) -> None:
-        """Wake the peer whenever it is due, for ever."""
+        """Wake the peer at each of its deadlines, until cancelled."""
         while True:
             self._due = self.peer.next_wake
-            until = min(seconds_of(self._due), self._look_at)
+            until = min(to_trio_deadline(self._due), self._flush_at)
             if self.peer.prepare():
-                until = min(until, trio.current_time() + SORTING_PAUSE)
+                until = min(until, trio.current_time() + INDEXING_INTERVAL_SECONDS)
             with trio.move_on_at(until) as self._sleep:
                 await self._woken.wait()
             self._woken = trio.Event()
-            self._woke, self._look_at = trio.current_time(), math.inf
-            # A write alone judges nobody, so nothing that has arrived need be read before.
+            self._last_wake, self._flush_at = trio.current_time(), math.inf
+            # Only timers can declare a member unresponsive, so a wakeup that merely flushes writes
+            # does not need to drain the socket first.
             now = clock()
             if self.peer.is_due(now):
                 now = await self.drain_backlog()
             self.apply(self.peer.wake, now)
 
     async def report_saved_records(self, disk: Disk) -> None:
-        """Tell the peer what is on the disk, for ever."""
+        """Notify the peer whenever records that it is waiting for reach the disk, until
+        cancelled.
+        """
         while True:
-            await self._has_to_tell.wait()
+            await self._save_requested.wait()
             await disk.flush()
-            while self._to_tell and disk.has_saved(self._to_tell[0]):
-                self._to_tell.popleft()
+            while self._awaiting_save and disk.has_saved(self._awaiting_save[0]):
+                self._awaiting_save.popleft()
                 self.apply(self.peer.saved, clock())
-            if not self._to_tell:
-                self._has_to_tell = trio.Event()
+            if not self._awaiting_save:
+                self._save_requested = trio.Event()
 
     def wake(self) -> None:
-        """Have the peer woken: a value was written. One in `WRITE_COALESCE_SECONDS` is enough."""
-        at = self._woke + WRITE_COALESCE_SECONDS
+        """Schedule a flush of local writes, at most once per `WRITE_COALESCE_SECONDS`."""
+        at = self._last_wake + WRITE_COALESCE_SECONDS
         if trio.current_time() >= at:
             self._woken.set()
         else:
-            self._look_at = at
+            self._flush_at = at
             self._sleep.deadline = min(self._sleep.deadline, at)
 
     async def wait_for_datagrams(self, timeout: float) -> None:
-        """Return when datagrams were taken in, or after so many seconds."""
+        """Wait until the socket has next been drained, or for at most `timeout` seconds."""
         with trio.move_on_after(timeout):
             await self._received.wait()
 
     async def drain_backlog(self) -> int:
-        """Take in everything that has arrived, and return the time by which it had.
+        """Process all datagrams that have arrived, and return the time at which to run the timers.
 
-        After this process was stopped, or the program blocked the event loop, a socket full of
-        answers waits. The time is read before the peer judges any silence, and no later: what
-        arrives from here on is on time.
+        After the process was paused or the application blocked the event loop, the socket may be
+        full of responses. The returned time is read right after the last drain and must not be
+        refreshed: anything that arrives later must not count as overdue.
         """
         now = clock()
-        # A member that leaves judges nobody any more, and has to come to an end.
-        for _ in range(1 if self.peer.phase == "leaving" else DRAINS_MAX):
-            began, emptied, now = now, self.drain(), clock()
-            if emptied and now - began < STALL_NS:
+        # A leaving member no longer detects failures, and a flood must not delay its exit.
+        for _ in range(1 if self.peer.phase == "leaving" else MAX_CONSECUTIVE_DRAINS):
+            start, emptied, now = now, self.drain(), clock()
+            if emptied and now - start < DRAIN_STALL_NS:
                 break
             await trio.lowlevel.checkpoint()
         return now
 
     def apply(self, function: Callable[P, R], /, *args: P.args, **named: P.kwargs) -> R:
-        """Have the peer do something, as a step, and carry out what follows from it."""
-        return self._door.run_locked(self._apply, partial(function, *args, **named))
+        """Call `function` in a critical section, then perform the peer's resulting effects."""
+        return self._node_lock.run_locked(self._apply, partial(function, *args, **named))
 
     def _apply(self, function: Callable[[], R]) -> R:
         result = function()
@@ -200,13 +209,15 @@ class Driver:
         return result
 
     def drain(self) -> bool:
-        """Take in up to `DATAGRAMS_AT_ONCE`, and return whether the socket is empty now."""
-        return self._door.run_locked(self._drain)
+        """Process up to `MAX_DATAGRAMS_PER_DRAIN` datagrams, and return whether the socket is
+        empty.
+        """
+        return self._node_lock.run_locked(self._drain)
 
     def _drain(self) -> bool:
-        taken, emptied, now = 0, False, clock()
+        received, emptied, now = 0, False, clock()
         end = now + TURN_NS
-        for _ in range(DATAGRAMS_AT_ONCE):
+        for _ in range(MAX_DATAGRAMS_PER_DRAIN):
             if now >= end:
                 break
             try:
@@ -215,42 +226,49 @@ class Driver:
                 emptied = True
                 break
             except OSError:
-                self._take_errors()  # about a datagram that we sent; those that arrived still wait
+                # The error concerns a datagram that was sent earlier. Incoming datagrams are still
+                # queued.
+                self._read_error_queue()
                 continue
-            taken += 1
+            received += 1
             address = Address(source[0], source[1])
             if address not in self._blocked:
                 self.peer.receive(datagram, address, now)
             now = clock()
-        if not taken:  # an error may have made the socket readable: not each makes a call fail
-            self._take_errors()
+        # A queued error can make the socket readable without making `recvfrom` fail.
+        if not received:
+            self._read_error_queue()
         self.perform()
         self._received.set()
         self._received = trio.Event()
         return emptied
 
-    def _receive_aside(self, datagram: bytes, source: Address) -> None:
-        """Take in the answer to a call from a fresh port."""
+    def _on_join_response(self, datagram: bytes, source: Address) -> None:
+        """Process the response to a join request that was sent from a temporary port."""
         if source not in self._blocked:
             self.apply(self.peer.receive, datagram, source, clock(), aside=True)
 
     def receive_call(
         self, sock: socket, datagram: bytes, source: Address, *, elsewhere: bool = False
     ) -> None:
-        """Take in a datagram that arrived at a common port of this machine, whose socket this is.
-        It may be from `elsewhere` if other clusters call that port too.
+        """Process a datagram that arrived on `sock`, the socket of a well-known port of this host.
 
-        The first answer to a process is sent from there as well: its firewall may let in nothing
-        but answers from the port that it called. From then on it calls our own port.
+        The first response to a new process is also sent from `sock`, because that process's
+        firewall may admit only responses from the port that it contacted. Afterwards the process
+        uses this node's own port.
+
+        Args:
+            elsewhere: Other clusters use the same port, so the datagram may be meant for them.
         """
         if source not in self._blocked and source != self.peer.address:
-            self._door.run_locked(self._receive_call, sock, datagram, source, elsewhere)
+            self._node_lock.run_locked(self._receive_call, sock, datagram, source, elsewhere)
 
     def _receive_call(
         self, sock: socket, datagram: bytes, source: Address, elsewhere: bool
     ) -> None:
         is_new = all(member.address != source for member in self.peer.members())
-        self.perform()  # what waits is no answer
+        # Flush earlier effects, so that only responses to this datagram are collected below.
+        self.perform()
         self.peer.receive(datagram, source, clock(), aside=True, elsewhere=elsewhere)
         effects = self.peer.effects()
         for effect in effects:
@@ -260,105 +278,127 @@ class Driver:
         self._effects.extend(effects)
         self.perform()
 
-    def _take_errors(self) -> None:
-        """Take what the machine knows of datagrams of ours that did not arrive."""
-        refused, others = self.machine.errors(self.sock)
+    def _read_error_queue(self) -> None:
+        """Process the kernel's reports about sent datagrams that were not delivered."""
+        refused, others = self.system.errors(self.sock)
         for quoted in refused:
             self.peer.refused(quoted, clock())
         self.undelivered.update(others)
 
     def perform(self) -> None:
-        """Carry out the effects of the peer, and set the timer to its next deadline."""
-        effects = self._effects  # if one fails, the next call carries out the others
+        """Perform the peer's pending effects, and set the timer to the peer's next deadline."""
+        # The queue persists between calls, so if an effect fails, the next call performs the rest.
+        effects = self._effects
         while True:
-            effects.extend(self.peer.effects())  # sending one can bring an error about another
+            # Sending a datagram can surface an error about an earlier datagram, which causes new
+            # effects.
+            effects.extend(self.peer.effects())
             if not effects:
                 break
             effect = effects[0]
             if isinstance(effect, Persist) and self._disk is not None:
-                self._disk.save(effect.records)  # first, so that an error loses no record
+                # Save before dequeuing, so that an error cannot lose the records.
+                self._disk.save(effect.records)
                 if effect.tells:
-                    self._to_tell.append(self._disk.given)
-                    self._has_to_tell.set()
+                    self._awaiting_save.append(self._disk.given)
+                    self._save_requested.set()
             effects.popleft()
             if isinstance(effect, Transmit):
                 self.transmit(effect)
             elif not isinstance(effect, Persist):
-                self._notify(effect)
-        if self._held_when_ready is None and self._disk is not None and self.peer.readiness.ready:
-            self._held_when_ready = self._disk.given
-        if self.peer.address != self._announced:
-            text = "announced address: %s, where others see this node, in place of %s"
+                self._on_effect(effect)
+        if self._writes_when_ready is None and self._disk is not None and self.peer.readiness.ready:
+            self._writes_when_ready = self._disk.given
+        if self.peer.address != self._advertised:
+            text = "announced address: %s, where other members see this node, instead of %s"
             log.info(
                 text,
                 self.peer.address,
-                self._announced,
+                self._advertised,
                 extra=log_event("address.changed", "address", "former"),
             )
-            self._announced = self.peer.address
+            self._advertised = self.peer.address
         if self.peer.next_wake != self._due:
-            # The sleep is moved, not ended: most timers are set anew long before they are due, and
-            # waking up for a deadline that has moved was one in four wake-ups of an idle node.
+            # Move the deadline instead of waking the timer task. Most timers are reset long before
+            # they fire, and obsolete deadlines used to cause a quarter of an idle node's wakeups.
             self._due = self.peer.next_wake
-            self._sleep.deadline = min(seconds_of(self._due), self._look_at)
+            self._sleep.deadline = min(to_trio_deadline(self._due), self._flush_at)
 
     def transmit(self, effect: Transmit) -> None:
-        """Send a datagram. One that cannot be sent (no buffer, no route, not allowed, too large) is
-        counted; to the protocol it is lost like any other.
+        """Send a datagram.
+
+        If it cannot be sent (no buffer space, no route, not permitted, too large), it is counted in
+        `undelivered`. The protocol treats it like any other lost datagram.
         """
         if effect.destination in self._blocked:
             return
         if type(effect) is CallAgain:
-            self.join_port_rotator.call(effect)
-        for again in (True, False):
+            self.join_port_rotator.send(effect)
+        for may_retry in (True, False):
             try:
                 self.sock.sendto(effect.datagram, effect.destination)
                 return
             except OSError as error:
-                # The error may be about an earlier datagram; then this one was not sent at all.
-                self._take_errors()
-                if not again or isinstance(error, BlockingIOError):
+                # The error may concern an earlier datagram. This datagram was then not sent, so
+                # retry once.
+                self._read_error_queue()
+                if not may_retry or isinstance(error, BlockingIOError):
                     self.undelivered[name_of(error.errno)] += 1
-                    if isinstance(error, gaierror) or error.errno in NO_WAY:
-                        self._explain(effect.destination)
+                    if isinstance(error, gaierror) or error.errno in NO_ROUTE_ERRNOS:
+                        self._log_unreachable(effect.destination)
                     return
 
-    def _explain(self, to: Address) -> None:
-        """Log once which address cannot be reached because of the one that this node has; or now
-        and then that it has none any more.
+    def _log_unreachable(self, destination: Address) -> None:
+        """Log why `destination` is unreachable, if the local address is the cause.
+
+        Each destination is logged once. A lost local address is logged periodically.
         """
-        lost, now = self.machine.lost_address(self.sock), trio.current_time()
+        lost, now = self.system.lost_address(self.sock), trio.current_time()
         if lost is not None:
-            if now >= self._silent_until:
-                self._silent_until = now + QUIET_SECONDS
-                text = "this machine no longer has the address %s, so this node reaches no member"
+            if now >= self._next_lost_address_warning:
+                self._next_lost_address_warning = now + LOST_ADDRESS_LOG_INTERVAL_SECONDS
+                text = (
+                    "this host no longer has the address %s, so this node cannot reach any member"
+                )
                 log.warning(text, lost, extra=log_event("address.lost", "address"))
             return
-        mine, ipv6 = self.peer.address, ":" in to.host
-        if ipv6 != (":" in mine.host):
-            why = f"without {'IPv6' if ipv6 else 'IPv4'}: others have to pass on probes"
-        elif is_loopback(mine.host) and not is_loopback(to.host):
-            why = f"with {mine}, which is for this machine only: bind another address"
+        local, ipv6 = self.peer.address, ":" in destination.host
+        if ipv6 != (":" in local.host):
+            reason = f"without {'IPv6' if ipv6 else 'IPv4'}: other members have to relay probes"
+        elif is_loopback(local.host) and not is_loopback(destination.host):
+            reason = f"with the loopback address {local}: bind another address"
         else:
             return
-        if to not in self._foreign and len(self._foreign) < FOREIGN_MAX:
-            self._foreign.add(to)
-            names = " at ".join(each.name for each in self.peer.members() if each.address == to)
+        if (
+            destination not in self._logged_unreachable
+            and len(self._logged_unreachable) < MAX_UNREACHABLE_WARNINGS
+        ):
+            self._logged_unreachable.add(destination)
+            names = " at ".join(
+                each.name for each in self.peer.members() if each.address == destination
+            )
             if names:
                 event = log_event("address.unreachable", "member", "address", "reason")
-                log.warning("%s at %s cannot be reached from here %s", names, to, why, extra=event)
+                log.warning(
+                    "%s at %s cannot be reached from here %s",
+                    names,
+                    destination,
+                    reason,
+                    extra=event,
+                )
             else:
                 event = log_event("address.unreachable", "address", "reason")
-                log.warning("%s cannot be reached from here %s", to, why, extra=event)
+                log.warning("%s cannot be reached from here %s", destination, reason, extra=event)
 
 
 def clock() -> int:
-    """The time for the peer, in nanoseconds."""
-    # Rounded, so that a deadline is reached when its float is: cut off, it could be a nanosecond
-    # away for ever, on a clock that stands still between two events.
+    """Return trio's current time in nanoseconds, the unit that the peer uses."""
+    # Round instead of truncating, so that a deadline is reached when its float value is. On a
+    # virtual clock, which stands still between events, a truncated time could stay one nanosecond
+    # short forever.
     return round(trio.current_time() * NS)
 
 
-def seconds_of(due: int | None) -> float:
-    """A deadline of the peer, by trio's clock."""
+def to_trio_deadline(due: int | None) -> float:
+    """Convert a deadline of the peer to seconds on trio's clock."""
     return math.inf if due is None else due / NS

@@ -1,4 +1,4 @@
-"""Lengths of time, as text: ``500ms``, ``2s``, ``1.5m``, ``1h``, and a bare number of seconds."""
+"""Parses durations such as ``500ms``, ``2s``, ``1.5m`` and ``1h``. A bare number means seconds."""
 
 from __future__ import annotations
 
@@ -6,32 +6,35 @@ import math
 import re
 
 NS = 1_000_000_000
-"""Nanoseconds in a second: the protocol counts in nanoseconds, trio in seconds."""
+"""Nanoseconds per second. The protocol uses nanoseconds, and trio uses seconds."""
 
-UNITS = {"ms": 0.001, "s": 1.0, "": 1.0, "m": 60.0, "h": 3600.0}
-FORM = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(ms|s|m|h|)")
+UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "": 1.0, "m": 60.0, "h": 3600.0}
+DURATION_PATTERN = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(ms|s|m|h|)")
 
 
 def seconds(text: str) -> float:
-    """The length in seconds; ValueError for anything else."""
-    found = FORM.fullmatch(text.strip())
-    value = float(found[1]) * UNITS[found[2]] if found else math.nan
+    """Parse a duration and return it in seconds. Raises `ValueError` if it is invalid."""
+    match = DURATION_PATTERN.fullmatch(text.strip())
+    value = float(match[1]) * UNIT_SECONDS[match[2]] if match else math.nan
     if not math.isfinite(value):
-        raise ValueError(f"{text!r} is not a length of time like 500ms, 2s or 1m")
+        raise ValueError(f"{text!r} is not a valid duration, such as 500ms, 2s or 1m")
     return value
 
 
 def check_timeout(timeout: float) -> None:
-    """`TypeError` or `ValueError` for what no call can wait: before it has changed anything."""
+    """Raise `TypeError` or `ValueError` unless `timeout` is a finite number.
+
+    Call this before changing any state.
+    """
     try:
         is_finite = math.isfinite(timeout)
     except TypeError:
-        raise TypeError(f"timeout is a number of seconds, not {timeout!r}") from None
+        raise TypeError(f"timeout must be a number of seconds, got {timeout!r}") from None
     if not is_finite:
-        raise ValueError(f"timeout is a finite number of seconds, not {timeout!r}")
+        raise ValueError(f"timeout must be a finite number of seconds, got {timeout!r}")
 
 
-def seconds_in_go(text: str) -> float:
-    """The same for lengths as Go writes them, with several units: ``1m30s``."""
+def parse_go_duration(text: str) -> float:
+    """Parse a Go-style duration, which may combine units as in ``1m30s``, and return seconds."""
     parts = re.findall("[0-9.]+[a-z]+", text)
     return sum(map(seconds, parts if "".join(parts) == text else [text]))

@@ -1,7 +1,7 @@
-"""The errors of a node.
+"""Exceptions raised by a node.
 
-Every message is one line of the form ``what (why); try: remedy``, which the command line prints as
-it is. Datagrams from other machines raise no error: invalid ones are counted and dropped.
+Every message is a single line of the form ``what (why); try: remedy``, which the command line
+prints unchanged. Invalid datagrams from other hosts never raise; they are counted and dropped.
 """
 
 from __future__ import annotations
@@ -11,11 +11,13 @@ from contextlib import contextmanager
 from typing import Any
 
 SPEAKS_HTTPS = "this agent speaks HTTPS here: https://"
-"""What an agent with a certificate answers to clients that speak plain HTTP."""
+"""The response of a TLS-enabled agent to a client that uses plain HTTP."""
 
 
 class NodeError(Exception):
-    """The base of all errors of a node; ``what``, ``why`` and ``remedy`` are its three parts."""
+    """The base class of all node errors. ``what``, ``why`` and ``remedy`` are the parts of the
+    message.
+    """
 
     def __init__(self, what: str, *, why: str = "", remedy: str = "") -> None:
         self.what = what
@@ -26,12 +28,14 @@ class NodeError(Exception):
         super().__init__(f"{what}{because}{hint}")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickled as it is, for programs with worker processes."""
-        return _restored, (type(self), self.args, self.__dict__)
+        """Support pickling, so that worker processes can pass the error to their parent."""
+        return _unpickle_error, (type(self), self.args, self.__dict__)
 
 
-def _restored(kind: type[NodeError], args: tuple[Any, ...], state: Mapping[str, Any]) -> NodeError:
-    """A pickled error again. The constructors take other arguments than `args`, the text."""
+def _unpickle_error(
+    kind: type[NodeError], args: tuple[Any, ...], state: Mapping[str, Any]
+) -> NodeError:
+    """Rebuild an error without calling its constructor, whose parameters differ from `args`."""
     error = kind.__new__(kind)
     error.args = args
     error.__dict__.update(state)
@@ -39,7 +43,7 @@ def _restored(kind: type[NodeError], args: tuple[Any, ...], state: Mapping[str, 
 
 
 class ConfigError(NodeError, ValueError):
-    """A setting cannot be used: nothing was started. ``field`` is its name in `Config`."""
+    """A setting is invalid, so nothing was started. ``field`` is the setting's name in `Config`."""
 
     def __init__(self, field: str, what: str, *, why: str = "", remedy: str = "") -> None:
         self.field = field
@@ -47,34 +51,34 @@ class ConfigError(NodeError, ValueError):
 
 
 class NoSettingError(ConfigError, TypeError):
-    """There is no such setting. It is a `TypeError` too, as for any unknown argument."""
+    """A setting does not exist. This is also a `TypeError`, as for any unknown keyword argument."""
 
 
 class NotYetError(ConfigError):
-    """A setting names what this machine may have in a moment, as when it starts: trying again
-    helps.
-    """
+    """A setting refers to something that the host may have shortly, as during boot. Retry later."""
 
 
 class StartError(NodeError):
-    """A port or a directory cannot be used: nothing is left running."""
+    """A port or a directory cannot be used. Nothing is left running."""
 
 
 class DiskError(NodeError):
-    """The state cannot be saved any more. The node stops: a restart would lose writes that it has
-    confirmed.
+    """The state can no longer be saved. The node stops, because a restart would otherwise lose
+    acknowledged writes.
     """
 
 
 class BackupError(NodeError):
-    """A file is no whole backup: nothing was changed."""
+    """A file is not a complete backup. Nothing was changed."""
 
 
 class SyncTimeout(NodeError, TimeoutError):  # noqa: N818  (a public name)
-    """Too few members held the writes in time. The writes stay and go on replicating.
+    """Too few members acknowledged the writes in time. The writes continue to replicate.
 
-    ``reached`` of the ``wanted`` members are known to hold them, this one included. ``missing`` are
-    the names of the others.
+    Attributes:
+        reached: How many members are known to have the writes, including the local member.
+        wanted: How many members were required.
+        missing: The names of the members that have not acknowledged the writes.
     """
 
     def __init__(self, reached: int, wanted: int, missing: tuple[str, ...] = ()) -> None:
@@ -82,48 +86,54 @@ class SyncTimeout(NodeError, TimeoutError):  # noqa: N818  (a public name)
         self.wanted = wanted
         self.missing = missing
         others = ", ".join(missing[:4]) + (", …" if len(missing) > 4 else "")
-        lacking = f"; not known to hold it: {others}" if missing else ""
-        super().__init__(f"held by {reached} of {wanted} members when the time was up{lacking}")
+        detail = f"; not acknowledged by: {others}" if missing else ""
+        super().__init__(f"held by {reached} of {wanted} members when the timeout expired{detail}")
 
 
-class CallTimeout(NodeError, TimeoutError):  # noqa: N818  (as the one above)
-    """A call of a `BlockingNode` took longer than its `timeout`, and was given up."""
+class CallTimeout(NodeError, TimeoutError):  # noqa: N818  (a public name)
+    """A call to a `BlockingNode` exceeded its `timeout` and was cancelled."""
 
 
 class NodeClosed(NodeError):  # noqa: N818  (a state, as in trio.ClosedResourceError)
-    """The node has left or was never started: nothing was changed."""
+    """The node has left the cluster or was never started. Nothing was changed."""
 
 
-class NotStarted(NodeClosed, AttributeError):  # noqa: N818  (a state, too)
-    """The node was never started. What it will have then it lacks as yet, so that `unittest.mock`
-    and `inspect` pass over it.
+class NotStarted(NodeClosed, AttributeError):  # noqa: N818  (names a state)
+    """The node was never started.
+
+    This is also an `AttributeError`, so that `unittest.mock` and `inspect` skip the properties that
+    are not available yet.
     """
 
 
 class ForkedError(NodeError):
-    """The node was started before this process was forked, and runs in the parent: nothing was
-    changed. The parent's node goes on.
+    """The node was started before this process was forked, and it runs in the parent.
+
+    Nothing was changed, and the parent's node is unaffected.
     """
 
 
-class LeadershipLost(NodeError):  # noqa: N818  (a state, too)
-    """This member led, and another one does now, or none. What was done under its term stays."""
+class LeadershipLost(NodeError):  # noqa: N818  (names a state)
+    """This member is no longer the leader. Work done during its term is not undone."""
 
 
-class CopiesUnreachable(NodeError, TimeoutError):  # noqa: N818  (a state, too)
-    """No whole copy of an entry could be reached, or too few members have confirmed a write. The
-    write may still happen once, and never after a later one.
+class CopiesUnreachable(NodeError, TimeoutError):  # noqa: N818  (names a state)
+    """No complete replica of an entry was reachable, or too few members acknowledged a write.
+
+    The write may still be applied, at most once, but it never overwrites a later write.
     """
 
 
-class NodeBusy(NodeError):  # noqa: N818  (a state, too)
-    """Too much is under way already: nothing was sent."""
+class NodeBusy(NodeError):  # noqa: N818  (names a state)
+    """Too many operations are already in flight. Nothing was sent."""
 
 
 @contextmanager
 def ungrouped() -> Iterator[None]:
-    """Raise the one error in a group of groups itself, so that `except` catches it: trio puts also
-    a single error of a nursery into a group. A group of several errors passes as it is.
+    """Unwrap an exception group that contains a single error, so that a plain `except` catches it.
+
+    trio wraps even a single error from a nursery in a group. A group of several errors propagates
+    unchanged.
     """
     try:
         yield
@@ -135,7 +145,7 @@ def ungrouped() -> Iterator[None]:
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:
-    """The errors in a group and in the groups within it."""
+    """Yield the individual exceptions in `error`, flattening nested groups."""
     if isinstance(error, BaseExceptionGroup):
         for part in error.exceptions:
             yield from leaves(part)

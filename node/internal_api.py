@@ -1,5 +1,7 @@
-"""What an agent and other code of this package use of a `Node`, beside the calls for programs. No
-other folder reads its private members; `tests/test_architecture.py` fails the build if one does.
+"""Access to a `Node` beyond its public API, for the agent and the other packages of coterie.
+
+Other packages must use these functions instead of private members; `tests/test_architecture.py`
+enforces this.
 """
 
 from __future__ import annotations
@@ -23,42 +25,46 @@ from coterie.node.storage.disk import Disk
 
 
 def peer(node: Node) -> Peer:
-    """The protocol of this member, to be read; `NodeClosed` when the node was never started."""
+    """Return the node's peer for reading. Raises `NodeClosed` if the node was never started."""
     return runtime_of(node).started_peer()
 
 
 def active_peer(node: Node) -> Peer:
-    """The same, to be changed as well; `NodeClosed` also when the node has left."""
+    """Return the node's peer for writing. Raises `NodeClosed` unless the node is running."""
     return runtime_of(node).active_peer()
 
 
 def looking(node: Node) -> AbstractContextManager[None]:
-    """For calls in the node's thread that do not wait: the node sees at the end what they changed,
-    and need not be woken as by a signal handler.
+    """Return a context manager that processes the changes made in its block when the block ends.
+
+    Use it around synchronous calls in the node's thread. It avoids the cost of the wakeup
+    mechanism, which has to be safe for signal handlers.
     """
     return runtime_of(node).lock.coalesce_wakeups()
 
 
 async def news(node: Node, timeout: float) -> None:
-    """Return when datagrams were taken in, or after so many seconds."""
+    """Wait until the node has processed incoming datagrams, or for at most `timeout` seconds."""
     await runtime_of(node).driver.wait_for_datagrams(timeout)
 
 
 def until_left(node: Node, reader: AnyReader) -> AnyReader:
-    """The reader, which ends when the node leaves."""
+    """Register `reader` to be closed when the node leaves, and return it."""
     return runtime_of(node).subscribe(reader)
 
 
 def change_settings(node: Node, settings: Mapping[str, Any]) -> None:
-    """Use these settings of those that can change while a node runs. Tags that were set meanwhile
-    stay. `ConfigError`, and nothing changes, when there are too many then.
+    """Apply reloaded `settings` to a running node. Tags that were set at run time are preserved.
+
+    Raises:
+        ConfigError: The combined tags exceed the limits. Nothing was changed.
     """
     runtime = runtime_of(node)
     store = runtime.active_peer().store
     if "tags" in settings:
-        former, new = node.config.tags.items(), settings["tags"].items()
+        previous, new = node.config.tags.items(), settings["tags"].items()
         runtime.set_tags(
-            checked_tags(dict(node.tags.items() - (former - new)) | dict(new - former))
+            checked_tags(dict(node.tags.items() - (previous - new)) | dict(new - previous))
         )
     node.config = replace(node.config, **settings)
     store.limits = limits_of(node.config, store, runtime.disk, lambda: peer(node).shards.size)
@@ -67,21 +73,25 @@ def change_settings(node: Node, settings: Mapping[str, Any]) -> None:
 
 
 def change_next_secret(node: Node, secret: bytes) -> str:
-    """The settings have another secret, for the next start. Returns what is wrong with it."""
+    """Record that the settings now have `secret`, which the next start will use.
+
+    Returns:
+        A warning if the cluster would not accept the secret, and otherwise an empty string.
+    """
     keys = runtime_of(node).active_peer().keys
     new = keys.secret = cluster_key(secret, node.config.cluster)
     if new in keys.ring.secrets:
         return ""
     if keys.was_removed(new):
-        return "it was removed from this cluster; try: one that is valid"
+        return "it was removed from this cluster; try: use a valid secret"
     return (
-        "this cluster does not know it, so after a restart, this node would be in another one;"
-        " first coterie keys add FILE"
+        "this cluster does not know it, so after a restart this node would form a separate"
+        " cluster; first run coterie keys add FILE"
     )
 
 
 def common_ports(node: Node) -> tuple[int, ...]:
-    """Where other machines call this node's application; none if they do not."""
+    """Return the well-known ports through which other hosts join this local group, if any."""
     return runtime_of(node).well_known_ports or ()
 
 
@@ -89,8 +99,10 @@ def common_ports(node: Node) -> tuple[int, ...]:
 
 
 def unheard(node: Node) -> str:
-    """Why this member may not know yet what the others offer; empty when it knows. After a restart
-    it does not until one of those has returned that did not leave.
+    """Return why this member's view of the services may be incomplete, or an empty string.
+
+    After a restart, the view is incomplete until a previously known member responds. Members that
+    left are not waited for.
     """
     readiness, peer = node.readiness, runtime_of(node).started_peer()
     if not readiness.ready:
@@ -100,31 +112,30 @@ def unheard(node: Node) -> str:
 
 
 async def silent(node: Node, addresses: Sequence[str], timeout: float) -> list[str]:
-    """Those of the addresses that it was told to join at which no member has answered within so
-    many seconds.
-    """
-    behind = {text: (await runtime_of(node).seeds.resolve([text]))[0] for text in addresses}
-    called = [address for found in behind.values() for address in found]
-    silent = {*await runtime_of(node).unresponsive(called, timeout)}
-    return [text for text, found in behind.items() if silent.issuperset(found)]
+    """Return the join `addresses` from which no member responds within `timeout` seconds."""
+    resolved = {text: (await runtime_of(node).seeds.resolve([text]))[0] for text in addresses}
+    targets = [address for found in resolved.values() for address in found]
+    unresponsive = {*await runtime_of(node).unresponsive(targets, timeout)}
+    return [text for text, found in resolved.items() if unresponsive.issuperset(found)]
 
 
 def members(node: Node) -> list[Member]:
-    """All members, by name: also those that have not returned since this one restarted, as
-    failed.
+    """Return all members, sorted by name.
+
+    Members that have not been seen since this node restarted are included as failed.
     """
     return sorted([*node.members(), *peer(node).absent()], key=lambda each: each.name)
 
 
 def leader(node: Node, name: str) -> tuple[Member, str] | None:
-    """The member that leads under this name, and its term."""
+    """Return the leader of the election `name` and its term, or None."""
     found = runtime_of(node).active_peer().elections.leader(name)
     member = None if found is None else peer(node).member(found[0])
     return None if found is None or member is None else (member, str(found[1]))
 
 
 def topics(node: Node) -> tuple[set[str], set[str]]:
-    """The topics of the latest broadcasts, and of queries."""
+    """Return the recently used broadcast topics and query topics."""
     return runtime_of(node).messaging.topics()
 
 
@@ -132,32 +143,35 @@ def topics(node: Node) -> tuple[set[str], set[str]]:
 
 
 async def sort(node: Node) -> None:
-    """Sort new keys, of which there may be a million, before names are looked up. Other tasks run
-    in between.
+    """Sort new keys into the index before a name lookup, yielding to other tasks between slices.
+
+    There may be a million such keys.
     """
     while peer(node).store.order.advance():
         await trio.lowlevel.checkpoint()
 
 
 async def digest(node: Node) -> str:
-    """`Node.digest`, while other tasks run."""
+    """Compute `Node.digest` incrementally, yielding to other tasks between slices."""
     while peer(node).store.hashes.advance():
         await trio.lowlevel.checkpoint()
     return node.digest()
 
 
 def drop_some(node: Node, name: str) -> bool:
-    """Remove a part of a large value, if it is one; whether it was."""
+    """Remove one slice of the value `name` if the value is large. Returns whether it was."""
     return runtime_of(node).drop_slice(name)
 
 
 def disk(node: Node) -> Disk | None:
-    """The disk, if there is a data directory."""
+    """Return the node's disk, or None if it has no data directory."""
     return runtime_of(node).disk
 
 
 def usage(node: Node) -> dict[str, int | None]:
-    """The bytes that the data takes, and their limits; None where there is none."""
+    """Return the memory and disk usage and their limits in bytes, with None where not
+    applicable.
+    """
     config, used = node.config, runtime_of(node).disk
     return {
         "memory": peer(node).store.hashes.measure(),
@@ -168,29 +182,35 @@ def usage(node: Node) -> dict[str, int | None]:
 
 
 def records(node: Node) -> Mapping[bytes, bytes]:
-    """The records beside the data that were on the disk when the node started."""
+    """Return the records other than replicated data that were on disk when the node started."""
     return peer(node)._persistence._recovered
 
 
 def save(node: Node, key: bytes, record: bytes | None) -> None:
-    """Keep such a record, or delete it, in one transaction with the writes of the same step."""
+    """Persist `record` under `key`, or delete it if it is None.
+
+    The change is committed in the same transaction as the writes of the current critical section.
+    """
     peer(node).keep(key, record)
 
 
 def backup(node: Node) -> AsyncGenerator[bytes, None]:
-    """The contents of a backup, block by block."""
+    """Return a generator of the blocks of a backup file."""
     return runtime_of(node).backup_contents()
 
 
 async def restore(node: Node, file: BinaryIO, *, undelete: bool, take_rights: bool) -> Restored:
-    """`Node.restore` from a file of anybody: what would be unpickled is left out, unless a member
-    with the secret of this cluster made the file.
+    """Restore an untrusted backup file, like `Node.restore`.
+
+    Values that would be unpickled are skipped, unless the backup was made by a member that had this
+    cluster's secret.
     """
     return await runtime_of(node).restore(file, undelete, take_rights, is_trusted=False)
 
 
 def on_erase(node: Node, erase: Callable[..., Awaitable[None]]) -> None:
-    """Call this function for what `Node.erase` erases, to do so with what is kept beside the node.
-    Its arguments are the name, the key, and by name `prefix` and `names`.
+    """Register a callback that applies `Node.erase` to data stored outside the node.
+
+    It is called as `erase(name, key, prefix=..., names=...)`.
     """
     runtime_of(node).on_erase = erase

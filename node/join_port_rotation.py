@@ -1,8 +1,8 @@
-"""Calls join addresses from a fresh port as well, each time from another one.
+"""Retries join requests from a new source port each time.
 
-A join address may be that of a balancer, as for a service in Kubernetes. It leads each port that
-calls to one member, and goes on doing so for as long as that port calls, even when the member is
-gone. A node that has no answer calls every second, so its own port would never get through.
+A join address may belong to a load balancer, such as a Kubernetes service. The balancer pins each
+source port to a member for as long as the port keeps sending, even after the member has gone. A
+node that gets no response retries every second, so its main port would stay pinned forever.
 """
 
 from __future__ import annotations
@@ -19,50 +19,52 @@ from coterie.gossip.effects import CallAgain
 from coterie.node.errors import StartError
 from coterie.node.system import Machine
 
-CALLS_MAX = 64
-"""The most calls that wait to be sent; the oldest are dropped."""
+MAX_QUEUED_REQUESTS = 64
+"""Maximum number of join requests waiting to be sent. The oldest are dropped first."""
 
-OPEN_FOR = 2.0
-"""Seconds for which a port hears answers: longer than any round trip."""
+PORT_LIFETIME_SECONDS = 2.0
+"""How long a temporary port waits for responses. This exceeds any realistic round-trip time."""
 
 
 class JoinPortRotator:
-    """Sends calls from fresh ports; `receive` takes what is answered there, and its sender."""
+    """Sends join requests from temporary ports, and passes each response to `on_response`."""
 
     def __init__(
-        self, machine: Machine, sock: Any, receive: Callable[[bytes, Address], None]
+        self, system: Machine, sock: Any, on_response: Callable[[bytes, Address], None]
     ) -> None:
-        self._machine = machine
+        self._system = system
         self._sock = sock
-        self._receive = receive
-        self._calls: deque[CallAgain] = deque(maxlen=CALLS_MAX)
-        self._called = trio.Event()
+        self._on_response = on_response
+        self._requests: deque[CallAgain] = deque(maxlen=MAX_QUEUED_REQUESTS)
+        self._has_requests = trio.Event()
 
-    def call(self, call: CallAgain) -> None:
-        """Send a call with the next switch of tasks; those of one moment share a port."""
-        self._calls.append(call)
-        self._called.set()
+    def send(self, request: CallAgain) -> None:
+        """Queue `request`. Requests queued before the next task switch share a port."""
+        self._requests.append(request)
+        self._has_requests.set()
 
     async def run(self) -> None:
-        """Send calls and hear answers, for ever."""
+        """Send the queued requests and receive the responses, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                await self._called.wait()
-                self._called = trio.Event()
-                calls = list(self._calls)
-                self._calls.clear()
-                with suppress(OSError, StartError):  # no free port or file: the next time, then
-                    sock = self._machine.fresh_port(self._sock)
+                await self._has_requests.wait()
+                self._has_requests = trio.Event()
+                requests = list(self._requests)
+                self._requests.clear()
+                # If no port or file descriptor is available, the next retry tries again.
+                with suppress(OSError, StartError):
+                    sock = self._system.temporary_socket(self._sock)
                     if sock is not None:
-                        nursery.start_soon(self._converse, sock, calls)
+                        nursery.start_soon(self._exchange, sock, requests)
 
-    async def _converse(self, sock: Any, calls: list[CallAgain]) -> None:
-        with closing(sock), trio.move_on_after(OPEN_FOR):
-            for call in calls:
+    async def _exchange(self, sock: Any, requests: list[CallAgain]) -> None:
+        with closing(sock), trio.move_on_after(PORT_LIFETIME_SECONDS):
+            for request in requests:
                 with suppress(OSError):
-                    sock.sendto(call.datagram, call.destination)
+                    sock.sendto(request.datagram, request.destination)
             while True:
                 await trio.lowlevel.wait_readable(sock)
-                with suppress(OSError):  # of a datagram that was refused
+                # An ICMP error for a sent datagram makes `recvfrom` fail.
+                with suppress(OSError):
                     datagram, source = sock.recvfrom(65536)
-                    self._receive(datagram, Address(source[0], source[1]))
+                    self._on_response(datagram, Address(source[0], source[1]))

@@ -1,7 +1,7 @@
-"""Replicated values as JSON, for HTTP and for commands.
+"""Converts replicated values to JSON, for the HTTP API and for command handlers.
 
-They can be more than JSON has. A ``bytes`` value is shown as ``{"base64": "…"}``, a ``bytes`` key
-as ``base64:…``, and a float that JSON has no number for (infinity, not-a-number) as
+Replicated values include types that JSON does not have. A ``bytes`` value becomes ``{"base64":
+"…"}``, a ``bytes`` key becomes ``base64:…``, and a non-finite float becomes, for example,
 ``{"float": "inf"}``.
 """
 
@@ -14,7 +14,7 @@ from typing import Any
 
 
 def plain(value: Any) -> Any:
-    """A replicated value as JSON."""
+    """Convert a replicated value to JSON-compatible data."""
     match value:
         case bytes():
             return {"base64": base64.b64encode(value).decode()}
@@ -29,12 +29,14 @@ def plain(value: Any) -> Any:
 
 
 def plain_key(key: str | bytes) -> str:
-    """A key of a replicated map as a key of a JSON object."""
+    """Convert a key of a replicated map to a JSON object key."""
     return "base64:" + base64.b64encode(key).decode() if isinstance(key, bytes) else key
 
 
 def printable(text: str) -> str:
-    """Text of other members for a terminal: on one line, and with control characters escaped."""
+    """Escape newlines and control characters, so that remote text is safe to print on a
+    terminal.
+    """
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

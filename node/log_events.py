@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 OTHER = "other"
-"""The event of a record that names none, such as a record of another library."""
+"""The event name for a record that has none, such as a record from another library."""
 
 RETIRED_EVENTS = frozenset({"http.not_copied"})
 """Event names of earlier releases, which must not be reused."""

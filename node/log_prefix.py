@@ -1,4 +1,6 @@
-"""The log of a node within a program, where nothing else may tell which part of that speaks."""
+"""Prefixes a node's log messages with "coterie:" if the application's log format omits logger
+names.
+"""
 
 from __future__ import annotations
 
@@ -7,29 +9,33 @@ import os
 
 log = logging.getLogger("coterie")
 
-FOLDER = os.path.dirname(__file__)
-"""Where the lines of a node come from. What a program itself writes under this name stays."""
+PACKAGE_DIRECTORY = os.path.dirname(__file__)
+"""Only records from this directory are prefixed, not what the application logs to the same
+logger.
+"""
 
 
-class Names(logging.Filter):
-    """Has each line begin with the name of this package, where the form of the log has no names."""
+class PrefixFilter(logging.Filter):
+    """Adds the package name to each message if the log format does not show it."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Every record passes."""
-        if record.pathname.startswith(FOLDER) and not log.handlers and is_nameless():
+        """Prefix the message if necessary. No record is rejected."""
+        if (
+            record.pathname.startswith(PACKAGE_DIRECTORY)
+            and not log.handlers
+            and format_omits_logger_name()
+        ):
             record.msg = f"coterie: {record.msg}"
         return True
 
 
-def is_nameless() -> bool:
-    """Whether there is a handler of the program that does not show the names of loggers. Without
-    any, Python shows the message alone.
-    """
-    forms = [getattr(each.formatter, "_fmt", None) or "" for each in logging.root.handlers]
-    return not (forms and all("(name)" in form or "{name" in form for form in forms))
+def format_omits_logger_name() -> bool:
+    """Return whether any root handler omits the logger name. Python's fallback handler does too."""
+    formats = [getattr(each.formatter, "_fmt", None) or "" for each in logging.root.handlers]
+    return not (formats and all("(name)" in each or "{name" in each for each in formats))
 
 
-NAMES = Names()
-"""An agent removes it: all of its log is about coterie."""
+NAMES = PrefixFilter()
+"""The installed filter. The agent removes it, because its entire log is about coterie."""
 
 log.addFilter(NAMES)

@@ -1,9 +1,9 @@
-"""Broadcasts and queries between the programs that embed nodes.
+"""Broadcasts and queries between applications that embed nodes.
 
-`node.broadcasts()` and `await node.query(…)` are iterated over; `node.answer(topic, function)` lets
-a function answer queries. A slow reader never slows the node down: it gets `Lagged`. A query is
-declined when its topic has no function here, or the function fails, so that the asking member need
-not wait for this one.
+`node.broadcasts()` and `await node.query(…)` return iterators, and `node.answer(topic, function)`
+registers a query handler. A slow subscriber never slows down the node; it receives `Lagged`
+instead. If a query has no local handler or the handler fails, the node declines the query, so that
+the sender does not have to wait for the timeout.
 """
 
 from __future__ import annotations
@@ -29,26 +29,30 @@ from coterie.node.subscriptions import EventReader, Nothing, Reader
 
 log = logging.getLogger("coterie")
 
-BUSY_MAX = 64
-"""Questions that are answered at the same time; further ones are declined."""
+MAX_CONCURRENT_HANDLERS = 64
+"""Maximum number of queries that are handled concurrently. Additional queries are declined."""
 
 INTERNAL = "coterie."
-"""Begins the topics of queries that nodes make by themselves."""
+"""The topic prefix of the queries that nodes send for their own purposes."""
 
-TOPICS_MAX = 256
-"""The most topics of messages that are remembered, of broadcasts and of queries."""
+MAX_RECENT_TOPICS = 256
+"""Maximum number of recent topics that are remembered, for broadcasts and for queries each."""
 
 Broadcast = gossip.UserEvent | gossip.UserEventsLost
-"""What a reader of broadcasts gets: an event, or that some were lost."""
+"""An item of a broadcast subscription: an event, or a report of lost events."""
 
 Selection = gossip.Where | Mapping[str, str] | Iterable[str] | None
-"""Selects the members for a query: the result of `where(…)`, tags with their texts, or names."""
+"""Selects the recipients of a query: the result of `where(…)`, a mapping of tags, or a list of
+names.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """What the answering function gets. It returns the answer: plain data of up to 800 bytes, or of
-    16 MiB if the question names its members.
+    """The argument of a query handler.
+
+    The handler returns plain data of up to 800 bytes, or up to 16 MiB if the query selects its
+    recipients by name.
     """
 
     asker: str
@@ -57,128 +61,138 @@ class Question:
 
 
 Answerer = Callable[[Question], Any]
-"""A function that returns the answer to a question; it may be async."""
+"""A query handler: a sync or async function that returns the response to a `Question`."""
 
 
 class BroadcastReader(EventReader[Broadcast]):
-    """Iterates over the events of one topic, or of all, for one reader."""
+    """A subscription to the user events of a single topic, or of all topics."""
 
     def __init__(self, topic: str | None) -> None:
         super().__init__()
         self._topic = topic
 
     def notice(self, event: Broadcast) -> None:
-        """An event arrived. Lost events may have been of any topic, so every reader is told; so are
-        membership events, if `Node.subscribe_all` gave this reader those too.
+        """Queue `event`, unless it is a user event of a different topic.
+
+        Reports of lost events are always queued, because the topics of the lost events are unknown.
+        So are membership events, if this reader was passed to `Node.subscribe_all`.
         """
         if not isinstance(event, gossip.UserEvent) or self._topic in (None, event.topic):
             super().notice(event)
 
-    heard = notice  # the earlier name
+    # This alias is kept for compatibility with earlier releases.
+    heard = notice
 
 
-class Listener(BroadcastReader):
-    """Hands each event of a topic, and each loss, to a function that returns at once: in the node's
-    thread, so that nothing waits to be read.
+class BroadcastListener(BroadcastReader):
+    """Passes each event of a topic, and each report of lost events, directly to a callback.
+
+    The callback runs in the node's thread and must not block. Nothing is queued.
     """
 
-    def __init__(self, topic: str, hear: Callable[[Broadcast], None]) -> None:
+    def __init__(self, topic: str, on_event: Callable[[Broadcast], None]) -> None:
         super().__init__(topic)
-        self._hear = hear
+        self._on_event = on_event
 
     def notice(self, event: Broadcast) -> None:
-        """An event arrived."""
         if not isinstance(event, gossip.UserEvent) or event.topic == self._topic:
-            self._hear(event)
+            self._on_event(event)
 
 
 class Answers(Reader[gossip.QueryAnswered]):
-    """Iterates over the answers to one query, as they arrive: `responder` and `payload`. It ends
-    when all members have answered, or when the time is up.
+    """Iterates over the responses to a query as they arrive. Each has a `responder` and a
+    `payload`.
+
+    The iteration ends when all recipients have responded or the timeout expires.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.silent: tuple[str, ...] = ()
-        """The members that did not answer; known when the iteration has ended."""
+        """The members that did not respond. It is set when the iteration ends."""
         self._pending: deque[gossip.QueryAnswered] = deque()
 
     def answered(self, answer: gossip.QueryAnswered) -> None:
-        """A member answered."""
+        """Queue a member's response."""
         self._pending.append(answer)
         self.news.set()
 
     def close(self, silent: tuple[str, ...] = ()) -> None:
-        """There will be no more answers."""
+        """End the iteration, and record the members that did not respond."""
         self.silent = silent
         super().close()
 
     def poll(self) -> gossip.QueryAnswered | Nothing:
         if self._pending:
             return self._pending.popleft()
-        return self._none_left()
+        return self._no_item()
 
 
 @uninterrupted
 class Messaging:
-    """The broadcasts and queries of one node: its readers, its open queries, and the functions that
-    answer those of others.
+    """A node's broadcast subscriptions, open queries and query handlers.
 
-    `active` returns the peer, or raises `NodeClosed`; `now` is the time for it; `do` has it do
-    something, and carries out its effects.
+    Args:
+        active_peer: Returns the peer, or raises `NodeClosed`.
+        now: Returns the peer's current time.
+        apply: Calls a function under the node's lock, and performs the peer's effects.
     """
 
     def __init__(
-        self, active: Callable[[], gossip.Peer], now: Callable[[], int], do: Callable[..., Any]
+        self,
+        active_peer: Callable[[], gossip.Peer],
+        now: Callable[[], int],
+        apply: Callable[..., Any],
     ) -> None:
-        self._active = active
+        self._active_peer = active_peer
         self._now = now
-        self._do = do
+        self._apply = apply
         self.readers: WeakSet[EventReader[Any]] = WeakSet()
-        """Readers of broadcasts; each selects its topic itself."""
-        self._answers: dict[int, ref[Answers]] = {}
-        """The readers of the queries that have not ended, by their numbers."""
-        self._answerers: dict[str, Answerer] = {}
+        """The broadcast subscriptions. Each subscription filters by topic itself."""
+        self._open_queries: dict[int, ref[Answers]] = {}
+        """The response iterators of the queries in progress, by query number."""
+        self._handlers: dict[str, Answerer] = {}
         self.nursery: trio.Nursery | None = None
-        """The answering functions run in this nursery."""
-        self.busy = 0
-        """The number of questions that are being answered."""
+        """The nursery in which query handlers run, or None while the node is not running."""
+        self.running_handlers = 0
         self._broadcast_topics: OrderedDict[str, None] = OrderedDict()
         self._query_topics: OrderedDict[str, None] = OrderedDict()
 
-    # For users.
+    # Calls from the application.
 
     def answer(self, topic: str, function: Answerer | None) -> None:
-        """Set the function that answers queries about a topic; None removes it."""
+        """Set the handler for queries about `topic`, or remove it if `function` is None."""
         if function is None:
-            self._answerers.pop(topic, None)
+            self._handlers.pop(topic, None)
         elif not callable(function):
-            raise TypeError(f"an answer to {topic!r} is a function, not {function!r}")
+            raise TypeError(f"the handler for {topic!r} must be a function, got {function!r}")
         else:
-            self._answerers[topic] = function
+            self._handlers[topic] = function
 
     def topics(self) -> tuple[set[str], set[str]]:
-        """The topics of the latest broadcasts, and those of the latest queries and of all that are
-        answered here; without those that nodes use by themselves.
+        """Return the recent broadcast topics, and the query topics that are recent or have a
+        handler.
+
+        Internal query topics are omitted.
         """
-        queries = {*self._query_topics, *self._answerers}
+        queries = {*self._query_topics, *self._handlers}
         return {*self._broadcast_topics}, {t for t in queries if not t.startswith(INTERNAL)}
 
     async def broadcast(self, topic: str, payload: Any) -> None:
-        """Send an event as soon as there is room for it."""
-        await self._room()
-        self._do(self._active().broadcast, topic, payload, self._now())
+        """Send an event as soon as flow control allows it."""
+        await self._wait_for_capacity()
+        self._apply(self._active_peer().broadcast, topic, payload, self._now())
 
-    def broadcast_at_once(self, topic: str, payload: Any, now: int) -> bool:
-        """Send an event, or return False while there is no room."""
-        peer = self._active()
+    def try_broadcast(self, topic: str, payload: Any, now: int) -> bool:
+        """Send an event if flow control allows it now, and return whether it was sent."""
+        peer = self._active_peer()
         if peer.broadcast_wait(now):
             return False
         peer.broadcast(topic, payload, now)
         return True
 
     def broadcast_soon(self, topic: str, payload: Any) -> None:
-        """Send an event from a task of its own, when there is room; never, when the node leaves."""
+        """Send an event from a background task. The event is dropped if the node leaves first."""
 
         async def send() -> None:
             with suppress(NodeClosed):
@@ -190,43 +204,46 @@ class Messaging:
     async def query(
         self, topic: str, payload: Any, timeout: float, where: Selection, relays: int
     ) -> Answers:
-        """Send a query as soon as there is room for it."""
+        """Send a query as soon as flow control allows it."""
         check_timeout(timeout)
-        selected, nanoseconds = selection(where), round(timeout * NS)
-        await self._room()
-        for number in [each for each, reader in self._answers.items() if reader() is None]:
-            del self._answers[number]  # its reader was dropped
-            self._active().cancel_query(number)
+        selected, timeout_ns = to_where(where), round(timeout * NS)
+        await self._wait_for_capacity()
+        # Cancel the queries whose iterators the application has dropped.
+        for number in [each for each, reader in self._open_queries.items() if reader() is None]:
+            del self._open_queries[number]
+            self._active_peer().cancel_query(number)
         answers = Answers()
-        ask = partial(self._active().query, topic, payload, nanoseconds, where=selected)
+        send = partial(self._active_peer().query, topic, payload, timeout_ns, where=selected)
 
-        def begin() -> None:
-            """Before its effects are carried out: this member may answer at once."""
-            self._answers[ask(self._now(), relays=relays)] = ref(answers)
+        def send_and_register() -> None:
+            """Register the iterator before the effects run, since the local member may respond in
+            them.
+            """
+            self._open_queries[send(self._now(), relays=relays)] = ref(answers)
 
         try:
-            self._do(begin)
+            self._apply(send_and_register)
         except gossip.TooManyEvents as error:
-            raise NodeBusy(str(error), remedy="again, when some of them have ended") from None
+            raise NodeBusy(str(error), remedy="retry when some of them have finished") from None
         return answers
 
-    async def _room(self) -> None:
+    async def _wait_for_capacity(self) -> None:
         await trio.lowlevel.checkpoint()
-        while wait := self._active().broadcast_wait(self._now()):  # noqa: ASYNC110  # time alone helps
+        while wait := self._active_peer().broadcast_wait(self._now()):  # noqa: ASYNC110  # no event
             await trio.sleep(wait / NS)
 
     def close(self) -> None:
-        """The node has left: every iteration ends."""
+        """End all iterations, because the node has left."""
         for reader in self.readers:
             reader.close()
-        for reference in list(self._answers.values()):
+        for reference in list(self._open_queries.values()):
             if (answers := reference()) is not None:
                 answers.close()
 
-    # From the peer.
+    # Effects of the peer.
 
     def on_effect(self, effect: gossip.UserEffect, peer: gossip.Peer) -> None:
-        """Hand an effect of the peer to the readers, queries or functions that it is for."""
+        """Deliver `effect` to the matching subscriptions, open query or query handler."""
         match effect:
             case gossip.UserEvent() | gossip.UserEventsLost():
                 if isinstance(effect, gossip.UserEvent):
@@ -236,69 +253,78 @@ class Messaging:
             case gossip.QueryAsked():
                 if not effect.topic.startswith(INTERNAL):
                     _remember(self._query_topics, effect.topic)
-                self._asked(effect, peer)
+                self._on_query(effect, peer)
             case gossip.QueryAnswered():
-                if (answers := self._answers.get(effect.query, _no_answers)()) is not None:
+                if (answers := self._open_queries.get(effect.query, _dead_reference)()) is not None:
                     answers.answered(effect)
             case gossip.QueryDone():
-                if (answers := self._answers.pop(effect.query, _no_answers)()) is not None:
+                if (answers := self._open_queries.pop(effect.query, _dead_reference)()) is not None:
                     answers.close(effect.silent)
 
-    def _asked(self, asked: gossip.QueryAsked, peer: gossip.Peer) -> None:
-        """Answer a question in a task of its own: the effects of the peer are being carried out."""
+    def _on_query(self, request: gossip.QueryAsked, peer: gossip.Peer) -> None:
+        """Start a task to handle the query. A handler cannot run while effects are being
+        performed.
+        """
         if self.nursery is not None:
-            function = self._answerers.get(asked.topic) if self.busy < BUSY_MAX else None
-            self.busy += function is not None
-            self.nursery.start_soon(self._answer, asked, function, peer)
+            function = (
+                self._handlers.get(request.topic)
+                if self.running_handlers < MAX_CONCURRENT_HANDLERS
+                else None
+            )
+            self.running_handlers += function is not None
+            self.nursery.start_soon(self._run_handler, request, function, peer)
 
-    async def _answer(
-        self, asked: gossip.QueryAsked, function: Answerer | None, peer: gossip.Peer
+    async def _run_handler(
+        self, request: gossip.QueryAsked, function: Answerer | None, peer: gossip.Peer
     ) -> None:
         answered = False
         if function is not None:
-            question = Question(asked.id.asker, asked.topic, asked.payload)
+            question = Question(request.id.asker, request.topic, request.payload)
             try:
-                with trio.move_on_after(asked.timeout / NS) as scope:
+                with trio.move_on_after(request.timeout / NS) as scope:
                     value = function(question)
                     if inspect.isawaitable(value):
                         value = await value
                     if peer.phase != "left":
-                        self._do(peer.answer, asked.id, value, self._now())
+                        self._apply(peer.answer, request.id, value, self._now())
                 answered = not scope.cancelled_caught
-            except Exception:  # an error in a user's function must not end this node
+            # A failing handler must not stop the node.
+            except Exception:
                 log.exception(
-                    "the answer to a query about %r failed",
-                    asked.topic,
+                    "the handler for a query about %r failed",
+                    request.topic,
                     extra=log_event("query.failed", "topic"),
                 )
             finally:
-                self.busy -= 1
+                self.running_handlers -= 1
         if not answered and peer.phase != "left":
-            self._do(peer.decline, asked.id, self._now())
+            self._apply(peer.decline, request.id, self._now())
 
 
-def _no_answers() -> None:
-    """Stands for the reader of a query that is not known."""
+def _dead_reference() -> None:
+    """Act like a dead weak reference, as the default for an unknown query."""
 
 
 def _remember(topics: OrderedDict[str, None], topic: str) -> None:
-    """Make this the latest topic, and forget the oldest one if there are too many."""
+    """Mark `topic` as the most recent, and evict the oldest topic if there are too many."""
     topics[topic] = None
     topics.move_to_end(topic)
-    if len(topics) > TOPICS_MAX:
+    if len(topics) > MAX_RECENT_TOPICS:
         topics.popitem(last=False)
 
 
-NOBODY = gossip.Where(names=("",))
-"""What an empty list of names selects: no member has this one."""
+NO_MEMBERS = gossip.Where(names=("",))
+"""The selection for an empty list of names. No member has an empty name."""
 
 
-def selection(where: Selection) -> gossip.Where | None:
-    """The members for a query, as the protocol has them; `ValueError` if it cannot be carried."""
+def to_where(where: Selection) -> gossip.Where | None:
+    """Convert a `Selection` to the protocol's filter. Raises `ValueError` if it cannot be
+    encoded.
+    """
     if where is None or isinstance(where, gossip.Where):
         return where
     if isinstance(where, Mapping):
         return gossip.where(tags=where)
     if isinstance(where, str):
-        raise ValueError(f"names are a list, not the one text {where!r}")
-    return gossip.where(names=names) if (names := [*where]) else NOBODY
+        raise ValueError(f"names must be a list, got the string {where!r}")
+    return gossip.where(names=names) if (names := [*where]) else NO_MEMBERS

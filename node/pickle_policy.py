@@ -1,8 +1,8 @@
-"""Which values are unpickled by the processes that read them.
+"""Identifies the values that the cache adapters unpickle when they read them.
 
-To unpickle bytes can run any code. The back ends for caches do it with those in their own maps, as
-the frameworks' own back ends do. So only a member may write bytes there: the interfaces of an agent
-refuse them, and a restore leaves them out unless a member made the backup.
+Unpickling can execute arbitrary code. The cache backends unpickle the bytes in their own maps, as
+the frameworks' built-in backends do, so only members may write bytes to those maps. The agent's
+APIs reject such writes, and a restore skips them unless a member made the backup.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from __future__ import annotations
 from typing import Any
 
 CACHELIB, DJANGO = "cachelib", "django cache"
-"""The first words in the names of these maps."""
+"""The name prefixes of the cache backends' maps."""
 
 
 def is_unpickled(name: str, value: Any) -> bool:
-    """Whether a back end unpickles this value, if it is in the map of this name."""
+    """Return whether a cache backend would unpickle `value` if it were in the map `name`."""
     return type(value) is bytes and f"{name} ".startswith((f"{CACHELIB} ", f"{DJANGO} "))

@@ -28,7 +28,7 @@ def protect_weakref_callbacks() -> None:
     instance of both classes.
     """
     for collection in (WeakSet[object](), WeakValueDictionary[object, object]()):
-        trio.lowlevel.enable_ki_protection(collection._remove)  # type: ignore[attr-defined]
+        trio.lowlevel.enable_ki_protection(collection._remove)  # type: ignore[union-attr]
 
 
 def forget_idle_worker_threads() -> None:

@@ -1,5 +1,7 @@
-"""What programs import from `coterie.node`. The package loads this module when one of these names
-is used, so the command starts without it. `as` tells type checkers what is for programs.
+"""The public names of `coterie.node`.
+
+The package imports this module on first use of any of these names, so the command line starts
+without it. The redundant `as` marks each name as re-exported for type checkers.
 """
 
 from coterie.gossip import Address as Address

@@ -1,8 +1,8 @@
-"""The clock by which calls wait. It goes on where a test has frozen time.
+"""The clock for timeouts, which keeps running when a test has frozen time.
 
-freezegun and time-machine replace the functions of `time` in all modules, trio's included. They
-leave the system's monotonic clock alone. The time of day, by which entries end and limits begin
-anew, is the test's.
+freezegun and time-machine replace the functions of `time` in every module, including trio, but they
+leave `clock_gettime(CLOCK_MONOTONIC)` alone. Expiry and rate-limit windows use the wall clock, so
+they still follow the test.
 """
 
 from __future__ import annotations
@@ -13,20 +13,18 @@ import trio
 
 
 def monotonic() -> float:
-    """The seconds since some moment, in any thread."""
+    """Return the system's monotonic time in seconds. Any thread may call this."""
     return time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
 class RealClock(trio.abc.Clock):
-    """The same for trio."""
+    """A trio clock based on `monotonic`."""
 
     def start_clock(self) -> None:
-        """It runs already."""
+        """Do nothing; the system clock is always running."""
 
     def current_time(self) -> float:
-        """Now."""
         return monotonic()
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """The seconds until then."""
         return deadline - monotonic()

@@ -1,4 +1,4 @@
-"""Leaves out passwords of what people are shown: of settings, and of what checks say."""
+"""Redacts passwords from displayed settings and from the output of health checks."""
 
 from __future__ import annotations
 
@@ -8,64 +8,73 @@ from typing import Any
 
 HIDDEN = "(hidden)"
 
-LOGIN = re.compile(r"(?<=://)[^/?#\s\"'<>]*@")
-"""What precedes the host in a URL."""
+URL_CREDENTIALS = re.compile(r"(?<=://)[^/?#\s\"'<>]*@")
+"""Matches the user name and password before the host in a URL."""
 
-NAMES = (
+SENSITIVE_WORDS = (
     r"pass(?:word|wd|phrase)?|pwd|secret|token|credentials?|cookie|authorization|signature"
     r"|(?:api|access|auth|private)[-_ ]?key"
 )
 
-NAMED = re.compile(rf"(?:^|[-_ ])(?:{NAMES})s?$", re.IGNORECASE)
-"""A name whose value is a password."""
+SECRET_NAME = re.compile(rf"(?:^|[-_ ])(?:{SENSITIVE_WORDS})s?$", re.IGNORECASE)
+"""Matches the name of a setting or header whose value is a secret."""
 
-GIVEN = re.compile(
-    rf"""(  (?:{NAMES}) ["']? \s* [=:] \s* ["']? (?:(?:basic|bearer)\s+)?
-          | --[\w-]*(?:{NAMES}) \s+ ["']?
+INLINE_SECRET = re.compile(
+    rf"""(  (?:{SENSITIVE_WORDS}) ["']? \s* [=:] \s* ["']? (?:(?:basic|bearer)\s+)?
+          | --[\w-]*(?:{SENSITIVE_WORDS}) \s+ ["']?
           | (?:^|\s)(?:-u|--user|--proxy-user)[ =]?["']? [^\s:"']* :
          ) [^\s&;,"']+""",
     re.IGNORECASE | re.VERBOSE,
 )
-"""A password after its name: in a query, a header, a variable or an option."""
+"""Matches a secret after its name in a query string, a header, a variable or a command-line
+option.
+"""
 
-SHORT = 4
-"""Texts with fewer characters are words of others, too."""
+MIN_SECRET_LENGTH = 4
+"""Shorter secrets are not redacted, because they would also match unrelated text."""
 
 
-def without_logins(text: str) -> str:
-    """A text in which URLs have no login."""
-    return LOGIN.sub(f"{HIDDEN}@", text)
+def redact_url_credentials(text: str) -> str:
+    """Redact the user name and password of every URL in `text`."""
+    return URL_CREDENTIALS.sub(f"{HIDDEN}@", text)
 
 
 def without_passwords(value: Any, name: str = "") -> Any:
-    """A setting without the passwords in its texts, as far as they can be recognised, and without
-    all headers of requests. `name` is what it is called in its table.
+    """Return a copy of the setting `value` with recognizable passwords and all headers redacted.
+
+    `name` is the key of `value` in the enclosing table.
     """
     if isinstance(value, Mapping):
         is_secret = name.lower() in ("header", "headers")
         return {key: HIDDEN if is_secret else without_passwords(value[key], key) for key in value}
     if isinstance(value, Sequence) and not isinstance(value, str | bytes):
-        return _without_passwords_in_words(value, name)
+        return _redact_arguments(value, name)
     if not isinstance(value, str):
         return value
-    return HIDDEN if NAMED.search(name) else GIVEN.sub(rf"\1{HIDDEN}", without_logins(value))
+    return (
+        HIDDEN
+        if SECRET_NAME.search(name)
+        else INLINE_SECRET.sub(rf"\1{HIDDEN}", redact_url_credentials(value))
+    )
 
 
-def _without_passwords_in_words(words: Sequence[Any], name: str) -> list[Any]:
-    """The words of a command, of which an option and its value are two."""
-    shown = []
-    for before, word in zip(["", *words], words, strict=False):
-        if isinstance(before, str) and isinstance(word, str) and before.startswith("-"):
-            both = without_passwords(f"{before} {word}", name)
-            shown.append(both.partition(" ")[2] if both != f"{before} {word}" else word)
+def _redact_arguments(arguments: Sequence[Any], name: str) -> list[Any]:
+    """Redact a command's argument list, in which an option and its value are separate items."""
+    redacted = []
+    for previous, argument in zip(["", *arguments], arguments, strict=False):
+        if isinstance(previous, str) and isinstance(argument, str) and previous.startswith("-"):
+            both = without_passwords(f"{previous} {argument}", name)
+            redacted.append(
+                both.partition(" ")[2] if both != f"{previous} {argument}" else argument
+            )
         else:
-            shown.append(without_passwords(word, name))
-    return shown
+            redacted.append(without_passwords(argument, name))
+    return redacted
 
 
-def without(text: str, secrets: Iterable[str]) -> str:
-    """A text without these words, and without logins."""
+def redact(text: str, secrets: Iterable[str]) -> str:
+    """Redact each of `secrets`, and all URL credentials, from `text`."""
     for secret in secrets:
-        if len(secret) >= SHORT:
+        if len(secret) >= MIN_SECRET_LENGTH:
             text = text.replace(secret, HIDDEN)
-    return without_logins(text)
+    return redact_url_credentials(text)

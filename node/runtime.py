@@ -63,7 +63,7 @@ from coterie.node.storage.disk import Disk
 from coterie.node.storage.erasure import ERASED, is_gone
 from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watchers
 from coterie.node.system import Machine, Socket, gc_paused, system_for
-from coterie.node.warning_messages import conflict, hint, sentence
+from coterie.node.warning_messages import conflict, port_hint, sentence
 
 log = logging.getLogger("coterie")
 
@@ -246,13 +246,15 @@ class Runtime:
 
         # `bind` may name a network interface, whose addresses can change. Pin the current ones.
         bound = replace(self.config, bind=text_of(self.config.bind_addresses))
-        self.seeds = Seeds(self.config.join, partial(system.is_other, bound, local_address))
+        self.seeds = Seeds(
+            self.config.join, partial(system.can_reach_other_member, bound, local_address)
+        )
         join_addresses = (await self.seeds.look_up()).addresses
         if self._group is not None:
             join_addresses = [*join_addresses, *self._group.joins]
         await trio.lowlevel.checkpoint_if_cancelled()
 
-        advertised = system.announced(self.config, local_address, self.seeds.resolved)
+        advertised = system.advertised_address(self.config, local_address, self.seeds.resolved)
         key = await self._derive_cluster_key()
         with gc_paused():
             self.peer = peer = self._create_peer(key, *advertised)
@@ -703,7 +705,9 @@ class Runtime:
         elif isinstance(effect, Trouble):
             # When a local group shuts down, some process has to be the last. That is no problem.
             is_last = effect.kind == "last holder" and self._group is not None and self._is_alone()
-            text, extra = sentence(effect, hint(effect, self.config.cluster, self.well_known_ports))
+            text, extra = sentence(
+                effect, port_hint(effect, self.config.cluster, self.well_known_ports)
+            )
             log.log(logging.INFO if is_last else logging.WARNING, "%s", text, extra=extra)
         elif isinstance(effect, gossip.QuorumChanged):
             self._notify_readers(QuorumReader)

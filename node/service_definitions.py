@@ -1,7 +1,7 @@
-"""What a service and its check are described by, in settings, by programs and over HTTP.
+"""Parses and validates definitions of services and health checks, from settings, code and HTTP.
 
-The options of checks are those of Consul's configuration, so that users can take theirs along. How
-they are spelled does not matter: `tls_skip_verify` is `TLSSkipVerify`.
+Checks have the same options as in Consul, so existing definitions can be reused. Option names
+ignore case, underscores and hyphens: `tls_skip_verify` is the same as `TLSSkipVerify`.
 """
 
 from __future__ import annotations
@@ -15,66 +15,69 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from coterie.gossip.coordination.services import Record
-from coterie.node.durations import NS, seconds_in_go
+from coterie.node.durations import NS, parse_go_duration
 from coterie.node.errors import ConfigError
-from coterie.node.redaction import without_logins
+from coterie.node.redaction import redact_url_credentials
 
 STATUSES = ("passing", "warning", "critical")
-"""The states of a check, the best first."""
+"""The statuses of a check, from best to worst."""
 
 KINDS = ("http", "tcp", "grpc", "ttl", "command")
 
-ALIASES = ("alias_service", "alias_node")
-"""The options of a check that has the state of another service, or of a member."""
+ALIAS_OPTIONS = ("alias_service", "alias_node")
+"""The options of a check that mirrors the status of another service or of a member."""
 
-INSTANCES_MAX = 5000
-"""The most instances of one member: 5 MB at each member."""
+MAX_INSTANCES = 5000
+"""Maximum number of instances per member. They take about 5 MB on every member."""
 
-TEXT_MAX = 255
-"""The most bytes of a name, an id, or an address."""
+MAX_NAME_BYTES = 255
+"""Maximum size of a name, an id or an address."""
 
 _LABEL = r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?"
 
 HOST_NAME = re.compile(rf"{_LABEL}(\.{_LABEL})*", re.IGNORECASE | re.ASCII)
-"""A name that programs can ask DNS for. Others are found in all other ways."""
+"""Matches service names that are valid in DNS. Other names work with every interface except DNS."""
 
-TAGS_MAX = 256
-"""The most tags of an instance, and the most entries of its `meta`."""
+MAX_TAGS = 256
+"""Maximum number of tags of an instance, and of entries in its `meta`."""
 
-DESCRIPTION_MAX = 16 * 1024
-"""The most characters of both together. All members hold them."""
+MAX_METADATA_LENGTH = 16 * 1024
+"""Maximum total number of characters in an instance's tags and `meta`, which every member
+stores.
+"""
 
 CHECKS_MAX = 64
-"""The most checks of one instance, or of a machine: some 40 KB with each change."""
+"""Maximum number of checks per instance or host. Each change then replicates about 40 KB."""
 
-INTERVAL = 10.0
-"""Seconds between two runs of a check, unless it says otherwise."""
+DEFAULT_INTERVAL_SECONDS = 10.0
 
-INTERVAL_MIN = 1.0
-"""The least of them, as in Consul: a check is no load test."""
+MIN_INTERVAL_SECONDS = 1.0
+"""Shorter intervals are raised to this, as in Consul, so that a check cannot overload its
+target.
+"""
 
-TIMEOUT = 10.0
-"""Seconds that a run may take, unless the check says otherwise."""
+DEFAULT_TIMEOUT_SECONDS = 10.0
 
-TIMEOUT_OF_COMMAND = 30.0
-"""The same for a command."""
+DEFAULT_COMMAND_TIMEOUT_SECONDS = 30.0
 
-DEREGISTER_MIN = 60.0
-"""The least time for which an instance is critical before it is deregistered, as in Consul."""
+MIN_DEREGISTER_SECONDS = 60.0
+"""Minimum time for which an instance must be critical before it is deregistered, as in Consul."""
 
-SET_AGAIN_WITHIN = 60
-"""Seconds after a restart for which the last state of a command counts, until it is set again."""
+RESTORED_COMMAND_TTL_SECONDS = 60
+"""How long a command check keeps its last status after a restart, unless it is registered again."""
 
-LONGEST = 366 * 24 * 3600.0
-"""The longest of all these times: what is longer is a mistake in the unit."""
+MAX_DURATION_SECONDS = 366 * 24 * 3600.0
+"""The upper bound on all durations. A longer duration is almost certainly in the wrong unit."""
 
 
 Tables = Mapping[str, Mapping[str, Any]]
-"""Tables of options, each under an id."""
+"""Tables of options, by id."""
 
 
 def squeezed(name: str) -> str:
-    """The name of an option, however it is spelled."""
+    """Normalize an option name by removing underscores and hyphens and converting it to lower
+    case.
+    """
     return name.replace("_", "").replace("-", "").lower()
 
 
@@ -95,68 +98,69 @@ OPTIONS = {
     "headers": "header",
     "deregistercriticalserviceafter": "deregister_critical_service_after",
 }
-"""The options of checks, by what is left of their spellings."""
+"""Maps each normalized name of a check option to its canonical name."""
 
-TIMES = ("ttl", "interval", "timeout", "deregister_critical_service_after")
-"""Those that are lengths of time."""
+DURATION_OPTIONS = ("ttl", "interval", "timeout", "deregister_critical_service_after")
 
-NO_COMMANDS = "a command as a check is for the agent's settings, and not taken from clients"
-"""Why `from_client` refuses it."""
+NO_COMMANDS = "command checks can only be defined in the agent's settings, not by clients"
 
 SERVICE_OPTIONS = {
     name: name for name in ("id", "name", "port", "address", "tags", "meta", "weight", "check")
 } | {"checks": "check"}
-"""The options of services, likewise."""
+"""Maps each normalized name of a service option to its canonical name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
-    """One check of an instance."""
+    """The definition of a health check."""
 
     id: str
     name: str
     kind: str
     target: str = ""
-    """A URL, or ``host:port``; for gRPC with ``/SERVICE`` if it is about one."""
+    """A URL or ``host:port``. A gRPC target may end in ``/SERVICE``."""
     command: tuple[str, ...] = ()
     alias: tuple[str, str] = ("", "")
-    """The id of a service and the name of a member whose state it has: empty for the member alone,
-    and for this one."""
-    interval: float = INTERVAL
-    timeout: float = TIMEOUT
-    """Seconds; for ``ttl``, the time within which the next report has to come."""
+    """The service id and the member name whose status is mirrored. An empty id means the member
+    itself, and an empty name means the local member.
+    """
+    interval: float = DEFAULT_INTERVAL_SECONDS
+    timeout: float = DEFAULT_TIMEOUT_SECONDS
+    """The timeout in seconds. For a ``ttl`` check, this is the maximum time between reports."""
     method: str = "GET"
     headers: tuple[tuple[str, str], ...] = ()
     body: str = ""
     redirects: bool = True
-    """Whether an answer that points elsewhere is followed."""
+    """Whether HTTP redirects are followed."""
     tls: bool = False
-    """Whether a TCP or gRPC check speaks TLS."""
+    """Whether a TCP or gRPC check uses TLS."""
     verify: bool = True
-    """Whether the certificate is checked."""
+    """Whether the server's certificate is verified."""
     server_name: str = ""
-    """The name in the certificate, where it is not that of the target."""
+    """The name to expect in the certificate, if it differs from the target's host."""
     successes: int = 0
-    """So many runs in a row have to pass before the check does."""
+    """The number of consecutive successes before the check is passing."""
     failures: int = 0
-    """So many runs in a row have to fail before it is critical."""
+    """The number of consecutive failures before the check is critical."""
     warnings: int = 0
-    """So many of them make it a warning; 0: as many as make it critical."""
+    """The number of consecutive failures before the check is a warning. 0 means the same as
+    `failures`.
+    """
     deregister: float | None = None
-    """Seconds after which an instance that stays critical is deregistered."""
+    """The number of seconds after which an instance that stays critical is deregistered."""
     status: str = "critical"
-    """The state before the first run."""
+    """The status before the first run."""
     notes: str = ""
     options: Mapping[str, Any] = field(default_factory=dict, compare=False)
-    """What it was made of, for the next start of the agent."""
+    """The original options, which are stored for the next start."""
 
 
 class Service(NamedTuple):
-    """One instance of a service, as it is registered."""
+    """The definition of a service instance."""
 
     id: str
     record: Record
-    """What other members get, without the states of its checks."""
+    """The replicated record, without the states of the checks."""
     checks: tuple[Check, ...]
 
 
@@ -171,228 +175,255 @@ def service(
     weight: object = 1,
     check: object = None,
 ) -> Service:
-    """A service as a program describes it; `TypeError` or `ValueError` says what is wrong."""
-    called = text("the name of a service", name)
-    instance = called if id is None else text("the id of a service", id)
+    """Validate the arguments of `Services.register`. Raises `TypeError` or `ValueError`."""
+    service_name = check_string("the name of a service", name)
+    instance = service_name if id is None else check_string("the id of a service", id)
     record = Record(
-        name=called,
-        port=_whole("the port of a service", port, 0),
+        name=service_name,
+        port=_integer("the port of a service", port, 0),
         address="" if address in (None, "") else _host(address),
         tags=_tags(tags),
         meta=_meta({} if meta is None else meta),
-        weight=_whole("the weight of a service", weight, 1),
+        weight=_integer("the weight of a service", weight, 1),
         maintenance=None,
         checks=[],
         rest={},
     )
-    made = checks(check, instance)
-    said = sum(map(len, [*record.tags, *record.meta, *record.meta.values()]))
-    if said > DESCRIPTION_MAX:
+    parsed = checks(check, instance)
+    length = sum(map(len, [*record.tags, *record.meta, *record.meta.values()]))
+    if length > MAX_METADATA_LENGTH:
         raise ValueError(
-            f"tags and meta of a service have at most {DESCRIPTION_MAX} characters, not {said}"
+            f"tags and meta must have at most {MAX_METADATA_LENGTH} characters, got {length}"
         )
-    return Service(instance, record, made)
+    return Service(instance, record, parsed)
 
 
 def service_of(options: object, instance: str | None = None) -> Service:
-    """A service from a table of options, as in settings and over HTTP. `instance` is its id, and
-    its name unless the table has one.
+    """Parse a service from a table of options, as found in settings and HTTP requests.
+
+    If `instance` is given, it is the id, and also the default name.
     """
     if not isinstance(options, Mapping):
-        raise TypeError(f"a service is a table of options, not {options!r}")
+        raise TypeError(f"a service must be a table of options, got {options!r}")
     given = {}
     for name, value in options.items():
         if not isinstance(name, str) or squeezed(name) not in SERVICE_OPTIONS:
             options = _listed(SERVICE_OPTIONS.values())
-            raise ValueError(f"a service has no option {name!r}; there are {options}")
+            raise ValueError(f"a service has no option {name!r}; valid options are {options}")
         given[SERVICE_OPTIONS[squeezed(name)]] = value
     if instance is not None:
         given = {"name": instance, **given, "id": instance}
-        given |= {name: typed(given[name]) for name in ("port", "weight") if name in given}
+        given |= {name: _parse_int(given[name]) for name in ("port", "weight") if name in given}
     if "name" not in given:
-        raise ValueError("a service has a name")
+        raise ValueError("a service must have a name")
     return service(given.pop("name"), **given)
 
 
-def typed(number: Any) -> Any:
-    """A number that settings have as text, as it comes from a template."""
+def _parse_int(number: Any) -> Any:
+    """Convert a string of digits to an integer, since templated settings often quote numbers."""
     is_text = isinstance(number, str) and re.fullmatch(r"\s*[0-9]{1,9}\s*", number, re.ASCII)
     return int(number) if is_text else number
 
 
-def text(what: str, value: object, *, most: int = TEXT_MAX, empty: bool = False) -> str:
-    """A text of one line; `TypeError` or `ValueError` for others."""
+def check_string(
+    what: str, value: object, *, maximum: int = MAX_NAME_BYTES, allow_empty: bool = False
+) -> str:
+    """Return `value` if it is a single-line string of at most `maximum` bytes, and otherwise
+    raise.
+    """
     if not isinstance(value, str):
-        raise TypeError(f"{what} is a text, not {type(value).__name__}")
-    if not value.strip() and not empty:
-        raise ValueError(f"{what} is empty")
+        raise TypeError(f"{what} must be a string, got {type(value).__name__}")
+    if not value.strip() and not allow_empty:
+        raise ValueError(f"{what} must not be empty")
     if any(ord(character) < 32 or ord(character) == 127 for character in value):
         raise ValueError(f"{what} has control characters: {value!r}")
-    if len(value.encode()) > most:  # a lone surrogate is a ValueError
-        raise ValueError(f"{what} has more than {most} bytes")
+    # For a lone surrogate, encode() raises UnicodeEncodeError, which is a ValueError.
+    if len(value.encode()) > maximum:
+        raise ValueError(f"{what} has more than {maximum} bytes")
     return value
 
 
 def _host(value: object) -> str:
-    """An IP address or the name of a host."""
-    given = text("the address of a service", value)
+    """Validate an IP address or a host name, and strip any brackets."""
+    given = check_string("the address of a service", value)
     bare = given[1:-1] if given.startswith("[") and given.endswith("]") else given
     if "/" in bare or " " in bare or bare.count(":") == 1:
-        raise ValueError(f"{given!r} is no address of a service: a host, and its port as `port`")
+        raise ValueError(f"invalid service address {given!r}: give a host, and the port as `port`")
     if bare in ("0.0.0.0", "::"):  # noqa: S104
-        raise ValueError(f"{given!r} is where a service listens, and not where clients reach it")
+        raise ValueError(f"{given!r} is a wildcard address, which clients cannot connect to")
     return bare
 
 
-def _whole(what: str, value: object, least: int, most: int = 65535) -> int:
+def _integer(what: str, value: object, minimum: int, maximum: int = 65535) -> int:
     if type(value) is not int:
-        meant = f"; try: {typed(value)}" if typed(value) != value else ""
-        raise TypeError(f"{what} is a number, not {value!r}{meant}")
-    if not least <= value <= most:
-        raise ValueError(f"{what} is a number from {least} to {most}, not {value}")
+        hint = f"; try: {_parse_int(value)}" if _parse_int(value) != value else ""
+        raise TypeError(f"{what} must be a number, got {value!r}{hint}")
+    if not minimum <= value <= maximum:
+        raise ValueError(f"{what} must be a number from {minimum} to {maximum}, got {value}")
     return value
 
 
 def _tags(values: object) -> list[str]:
-    """Tags, each once."""
+    """Validate tags and remove duplicates."""
     if isinstance(values, str) or not isinstance(values, Collection):
-        raise TypeError(f"tags are a list of texts, not {values!r}")
-    if len(values) > TAGS_MAX:
-        raise ValueError(f"a service has at most {TAGS_MAX} tags, not {len(values)}")
-    return list(dict.fromkeys(text("a tag", tag, most=4096) for tag in values))
+        raise TypeError(f"tags must be a list of strings, got {values!r}")
+    if len(values) > MAX_TAGS:
+        raise ValueError(f"a service can have at most {MAX_TAGS} tags, got {len(values)}")
+    return list(dict.fromkeys(check_string("a tag", tag, maximum=4096) for tag in values))
 
 
 def _meta(values: object) -> dict[str, str]:
-    """What else is said of an instance."""
     if not isinstance(values, Mapping):
-        raise TypeError(f"meta is a table of texts, not {values!r}")
-    if len(values) > TAGS_MAX:
-        raise ValueError(f"meta has at most {TAGS_MAX} entries, not {len(values)}")
+        raise TypeError(f"meta must be a table of strings, got {values!r}")
+    if len(values) > MAX_TAGS:
+        raise ValueError(f"meta can have at most {MAX_TAGS} entries, got {len(values)}")
     return {
-        text("a key of meta", key): text(f"meta[{key!r}]", value, most=4096, empty=True)
+        check_string("a key of meta", key): check_string(
+            f"meta[{key!r}]", value, maximum=4096, allow_empty=True
+        )
         for key, value in values.items()
     }
 
 
 def checks(given: Any, instance: str) -> tuple[Check, ...]:
-    """The checks of an instance, from one table of options, or a list of such; `TypeError` or
-    `ValueError` says what is wrong with them.
+    """Parse the checks of `instance` from a table or a list of tables. Raises `TypeError` or
+    `ValueError`.
     """
     given = () if given is None else (given,) if isinstance(given, Mapping) else given
     if isinstance(given, str) or not isinstance(given, Sequence):
-        raise TypeError(f"a check is a table of options, or a list of such, not {given!r}")
+        raise TypeError(f"checks must be a table of options or a list of tables, got {given!r}")
     if len(given) > CHECKS_MAX:
-        raise ValueError(f"a service has at most {CHECKS_MAX} checks, not {len(given)}")
-    ends = [""] if len(given) == 1 else [f":{number}" for number in range(1, len(given) + 1)]
-    made = tuple(
-        check(each, f"service:{instance}{end}") for each, end in zip(given, ends, strict=True)
+        raise ValueError(f"a service can have at most {CHECKS_MAX} checks, got {len(given)}")
+    suffixes = [""] if len(given) == 1 else [f":{number}" for number in range(1, len(given) + 1)]
+    parsed = tuple(
+        check(each, f"service:{instance}{suffix}")
+        for each, suffix in zip(given, suffixes, strict=True)
     )
-    if len({each.id for each in made}) < len(made):
-        raise ValueError("two checks of one service have the same id")
-    return made
+    if len({each.id for each in parsed}) < len(parsed):
+        raise ValueError("two checks of the service have the same id")
+    return parsed
 
 
 def from_client(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options of a check that a client sends, which may have some that are not known here.
-    `PermissionError` for a command: whoever reaches the port could run any program as the agent.
+    """Normalize the check options that a client sent, ignoring unknown and unset options.
+
+    Raises:
+        PermissionError: The check is a command. Anyone who can reach the port could otherwise run
+            arbitrary programs as the agent.
     """
-    given = {name: value for name, value in _known(options).items() if not _is_no(name, value)}
+    given = {
+        name: value
+        for name, value in _canonical_options(options).items()
+        if not _is_unset(name, value)
+    }
     if "command" in given:
         raise PermissionError(NO_COMMANDS)
     if not _kinds(given):
-        said = ", ".join(map(str, options)) or "none"
-        one = _listed((*KINDS, *ALIASES))
-        raise ValueError(f"a check has one of the options {one}, and here are {said}")
+        received = ", ".join(map(str, options)) or "none"
+        choices = _listed((*KINDS, *ALIAS_OPTIONS))
+        raise ValueError(f"a check must have one of the options {choices}, got {received}")
     return given
 
 
 def _kinds(given: Mapping[str, Any]) -> list[str]:
-    """The kinds that a check is of by its options: there has to be one."""
+    """Return the kinds of check that the options select. A valid check has exactly one."""
     found = [kind for kind in KINDS if kind in given]
-    return found + ["alias"] * any(name in given for name in ALIASES)
+    return found + ["alias"] * any(name in given for name in ALIAS_OPTIONS)
 
 
-def _is_no(name: str, value: object) -> bool:
-    """Whether a client means that it does not give this option: programs in Go send all that they
-    have, with an empty text or a time of 0.
-    """
-    if name in TIMES and re.fullmatch("0[a-zµ]*", str(value)):
+def _is_unset(name: str, value: object) -> bool:
+    """Return whether `value` means "not set". Go clients send every option, with zero values."""
+    if name in DURATION_OPTIONS and re.fullmatch("0[a-zµ]*", str(value)):
         return True
     return value in (None, "", [])
 
 
-def _known(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Those of the options that checks have, by their usual names."""
+def _canonical_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the known check options under their canonical names."""
     return {OPTIONS[squeezed(k)]: v for k, v in options.items() if squeezed(k) in OPTIONS}
 
 
 def machine_check(options: Any, id_: str | None = None) -> Check:
-    """A check of a machine, which may have its id from a table; else its name will do. Errors as
-    for `check`.
-    """
+    """Parse a host-level check, like `check`. Its id is `id_`, its `id` option, or its name."""
     options = options if id_ is None else with_id(options, id_)
-    given = _known(options) if isinstance(options, Mapping) else {}
+    given = _canonical_options(options) if isinstance(options, Mapping) else {}
     name = given.get("id") or given.get("name") or ""
     return check(options, name, name)
 
 
-def check(options: Any, usual_id: str, usual_name: str = "") -> Check:
-    """A check from its options; `TypeError` or `ValueError` says what is wrong with them."""
+def check(options: Any, default_id: str, default_name: str = "") -> Check:
+    """Parse a check from its options. Raises `TypeError` or `ValueError`."""
     if not isinstance(options, Mapping):
-        raise TypeError(f"a check is a table of options, not {options!r}")
+        raise TypeError(f"a check must be a table of options, got {options!r}")
     for name in options:
         if not isinstance(name, str) or squeezed(name) not in OPTIONS:
             raise ValueError(
-                f"a check has no option {name!r}; there are {_listed(OPTIONS.values())}"
+                f"a check has no option {name!r}; valid options are {_listed(OPTIONS.values())}"
             )
-    given = {name: value for name, value in _known(options).items() if value not in (None, "", [])}
+    given = {
+        name: value
+        for name, value in _canonical_options(options).items()
+        if value not in (None, "", [])
+    }
     kinds = _kinds(given)
     if len(kinds) != 1:
-        one = _listed((*KINDS, *ALIASES))
-        raise ValueError(f"a check has one of the options {one}, not {len(kinds)} of them")
+        choices = _listed((*KINDS, *ALIAS_OPTIONS))
+        raise ValueError(
+            f"a check must have exactly one of the options {choices}, got {len(kinds)}"
+        )
     kind = kinds[0]
-    status = state(given.get("status", "critical"))
-    timeout = _time(given, "timeout", TIMEOUT_OF_COMMAND if kind == "command" else TIMEOUT)
-    tls = _switch(given, f"{kind}_use_tls") if kind in ("tcp", "grpc") else False
+    status = parse_status(given.get("status", "critical"))
+    timeout = _duration(
+        given,
+        "timeout",
+        DEFAULT_COMMAND_TIMEOUT_SECONDS if kind == "command" else DEFAULT_TIMEOUT_SECONDS,
+    )
+    tls = _boolean(given, f"{kind}_use_tls") if kind in ("tcp", "grpc") else False
     after = "deregister_critical_service_after"
     return Check(
-        id=text("the id of a check", given.get("id", usual_id), most=2 * TEXT_MAX),
-        name=text(
+        id=check_string(
+            "the id of a check", given.get("id", default_id), maximum=2 * MAX_NAME_BYTES
+        ),
+        name=check_string(
             "the name of a check",
-            given.get("name", usual_name or f"{kind} check"),
-            most=2 * TEXT_MAX,
+            given.get("name", default_name or f"{kind} check"),
+            maximum=2 * MAX_NAME_BYTES,
         ),
         kind=kind,
         target=_target(kind, given.get(kind)),
         command=_command(given["command"]) if kind == "command" else (),
         alias=(
-            text("alias_service", given.get("alias_service", ""), empty=True),
-            text("alias_node", given.get("alias_node", ""), empty=True),
+            check_string("alias_service", given.get("alias_service", ""), allow_empty=True),
+            check_string("alias_node", given.get("alias_node", ""), allow_empty=True),
         ),
-        interval=max(INTERVAL_MIN, _time(given, "interval", INTERVAL)),
-        timeout=_time(given, "ttl", 0.0) if kind == "ttl" else timeout,
-        method=text("the method of a check", given.get("method", "GET")).upper(),
+        interval=max(MIN_INTERVAL_SECONDS, _duration(given, "interval", DEFAULT_INTERVAL_SECONDS)),
+        timeout=_duration(given, "ttl", 0.0) if kind == "ttl" else timeout,
+        method=check_string("the method of a check", given.get("method", "GET")).upper(),
         headers=_headers(given.get("header", {})),
         body=str(given.get("body", "")),
-        redirects=not _switch(given, "disable_redirects"),
+        redirects=not _boolean(given, "disable_redirects"),
         tls=tls,
-        verify=not _switch(given, "tls_skip_verify"),
+        verify=not _boolean(given, "tls_skip_verify"),
         server_name=str(given.get("tls_server_name", "")),
-        successes=_number(given, "success_before_passing"),
-        failures=_number(given, "failures_before_critical"),
-        warnings=_number(given, "failures_before_warning"),
-        deregister=max(DEREGISTER_MIN, _time(given, after, 0.0)) if after in given else None,
+        successes=_threshold(given, "success_before_passing"),
+        failures=_threshold(given, "failures_before_critical"),
+        warnings=_threshold(given, "failures_before_warning"),
+        deregister=max(MIN_DEREGISTER_SECONDS, _duration(given, after, 0.0))
+        if after in given
+        else None,
         status=status,
-        notes=text("the notes of a check", given.get("notes", ""), most=1024, empty=True),
+        notes=check_string(
+            "the notes of a check", given.get("notes", ""), maximum=1024, allow_empty=True
+        ),
         options=given,
     )
 
 
-def state(word: object) -> str:
-    """A state of a check, in any letter case; `ValueError` for another word."""
-    found = word.strip().lower() if isinstance(word, str) else ""
+def parse_status(value: object) -> str:
+    """Parse a check status, ignoring case. Raises `ValueError` if it is invalid."""
+    found = value.strip().lower() if isinstance(value, str) else ""
     if found not in STATUSES:
-        raise ValueError(f"{word!r} is no state of a check: {_listed(STATUSES)}")
+        raise ValueError(f"invalid check status {value!r}; expected one of {_listed(STATUSES)}")
     return found
 
 
@@ -400,75 +431,84 @@ def _listed(names: Collection[str]) -> str:
     return ", ".join(dict.fromkeys(names))
 
 
-def _time(given: Mapping[str, Any], name: str, usual: float) -> float:
-    """A length of time: text like ``10s``, or a number of nanoseconds, as Go writes it."""
-    value = given.get(name, usual)
+def _duration(given: Mapping[str, Any], name: str, default: float) -> float:
+    """Return the option `name` in seconds.
+
+    The value is a string such as ``10s`` or a number. Go clients send nanoseconds, so a number of a
+    million or more is read as nanoseconds, and a smaller number as seconds.
+    """
+    value = given.get(name, default)
     if isinstance(value, str):
-        found = seconds_in_go(value)
+        found = parse_go_duration(value)
     elif type(value) in (int, float):
         found = value / NS if value >= NS / 1000 else float(value)
     else:
-        raise TypeError(f"{name} is a length of time like 10s, not {value!r}")
-    if not 0 < found <= LONGEST:
-        raise ValueError(f"{name} is more than 0 and at most a year, not {value!r}")
+        raise TypeError(f"{name} must be a duration such as 10s, got {value!r}")
+    if not 0 < found <= MAX_DURATION_SECONDS:
+        raise ValueError(f"{name} must be more than 0 and at most a year, got {value!r}")
     return found
 
 
-def _number(given: Mapping[str, Any], name: str) -> int:
-    return _whole(name, given.get(name, 0), 0, 1000)
+def _threshold(given: Mapping[str, Any], name: str) -> int:
+    return _integer(name, given.get(name, 0), 0, 1000)
 
 
-def _switch(given: Mapping[str, Any], name: str) -> bool:
+def _boolean(given: Mapping[str, Any], name: str) -> bool:
     value = given.get(name, False)
     if isinstance(value, str):
         value = {"true": True, "false": False}.get(value.strip().lower(), value)
     if not isinstance(value, bool):
-        raise TypeError(f"{name} is true or false, not {value!r}")
+        raise TypeError(f"{name} must be true or false, got {value!r}")
     return value
 
 
 def _headers(given: object) -> tuple[tuple[str, str], ...]:
-    """The headers of a request: each a text, or a list of texts."""
+    """Parse request headers. Each value is a string or a list of strings."""
     if not isinstance(given, Mapping):
-        raise TypeError(f"header is a table, not {given!r}")
+        raise TypeError(f"header must be a table, got {given!r}")
     return tuple(
-        (text("a header", name), text(f"the header {name}", value, most=8192))
+        (check_string("a header", name), check_string(f"the header {name}", value, maximum=8192))
         for name, values in given.items()
         for value in ([values] if isinstance(values, str) else values)
     )
 
 
 def _target(kind: str, given: object) -> str:
-    """Where a check asks."""
+    """Validate and return the target of a network check. Other kinds have no target."""
     if kind in ("ttl", "command", "alias"):
         return ""
-    target = text(f"the target of a {kind} check", given, most=4096)
+    target = check_string(f"the target of a {kind} check", given, maximum=4096)
     form = "http://host:port/path" if kind == "http" else "host:port"
     try:
         parts = urlsplit(target if kind == "http" else f"//{target}")
         port = parts.port
-        fits = bool(parts.hostname) and (
+        is_valid = bool(parts.hostname) and (
             parts.scheme in ("http", "https") if kind == "http" else bool(port)
         )
-    except ValueError:  # a port that is none
-        fits = False
-    if not fits:
-        raise ValueError(f"a {kind} check asks {form}, not {without_logins(target)!r}")
+    # The port is invalid.
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        raise ValueError(
+            f"the {kind} target must be {form}, got {redact_url_credentials(target)!r}"
+        )
     return target
 
 
 def _command(given: object) -> tuple[str, ...]:
-    """A command as a list, or as one text that is split like in a shell."""
-    words = shlex.split(given) if isinstance(given, str) else given
-    if not isinstance(words, Sequence) or not all(isinstance(word, str) for word in words):
-        raise TypeError(f"the command of a check is a text or a list of texts, not {given!r}")
-    if not words:
+    """Parse a command from a list of arguments, or from a string with shell-style quoting."""
+    arguments = shlex.split(given) if isinstance(given, str) else given
+    if not isinstance(arguments, Sequence) or not all(
+        isinstance(value, str) for value in arguments
+    ):
+        raise TypeError(f"a command must be a string or a list of strings, got {given!r}")
+    if not arguments:
         raise ValueError("the command of a check is empty")
-    return tuple(words)
+    return tuple(arguments)
 
 
 def with_id(options: Any, name: object) -> Any:
-    """The options of a check of which a table or a path has the id."""
+    """Return the check `options` with their id replaced by `name`, a table key or a URL segment."""
     if not isinstance(options, Mapping):
         return options
     others = {
@@ -478,26 +518,29 @@ def with_id(options: Any, name: object) -> Any:
 
 
 def checked(services: object, checks: object) -> tuple[Tables, Tables]:
-    """Copies of the tables of services, and of checks of the machine, by their ids; `ConfigError`
-    for others.
+    """Validate the settings `services` and `checks`, and return read-only copies.
+
+    Raises:
+        ConfigError: A definition is invalid, or two checks have the same id.
     """
     taken: dict[str, tuple[str, str]] = {}
 
-    def copy(setting: str, table: object, most: int, checks_of: Callable[..., Any]) -> Any:
+    def copy(setting: str, table: object, maximum: int, checks_of: Callable[..., Any]) -> Any:
         if not isinstance(table, Mapping):
             raise ConfigError(setting, f"{table!r} is not a table of {setting}")
-        if len(table) > most:
-            raise ConfigError(setting, f"there are more than {most}")
+        if len(table) > maximum:
+            raise ConfigError(setting, f"there are more than {maximum}")
         for name, options in table.items():
             try:
-                for made in checks_of(options, name):
-                    if taken.setdefault(made.id, (setting, name)) != (setting, name):
-                        raise ValueError(f"the check {made.id!r} is one of {taken[made.id][1]!r}")
+                for parsed in checks_of(options, name):
+                    if taken.setdefault(parsed.id, (setting, name)) != (setting, name):
+                        owner = taken[parsed.id][1]
+                        raise ValueError(f"the check {parsed.id!r} already belongs to {owner!r}")
             except (TypeError, ValueError) as error:
                 raise ConfigError(setting, f"{name}: {error}") from None
         return MappingProxyType(dict(table))
 
     return (
-        copy("services", services, INSTANCES_MAX, lambda *given: service_of(*given).checks),
+        copy("services", services, MAX_INSTANCES, lambda *given: service_of(*given).checks),
         copy("checks", checks, CHECKS_MAX, lambda *given: [machine_check(*given)]),
     )

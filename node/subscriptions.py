@@ -1,8 +1,8 @@
-"""Subscriptions to values and members. A slow reader never slows the node down.
+"""Subscriptions to values and membership. A slow subscriber never slows down the node.
 
-A `Watcher` begins with a snapshot. It keeps which keys changed since the last read, not how often,
-so a slow reader gets the latest value of each. When more than `PENDING` keys changed, it gets
-`Lagged` and a fresh `Snapshot` instead.
+A `Watcher` starts with a snapshot. It then records which keys have changed since the last read, but
+not how often, so a slow subscriber gets the latest value of each key. If more than `PENDING` keys
+have changed, the subscriber gets `Lagged` and a new `Snapshot` instead.
 """
 
 from __future__ import annotations
@@ -28,22 +28,24 @@ from coterie.node.errors import NodeClosed
 from coterie.node.node_lock import NodeLock, uninterrupted
 
 PENDING = 4096
-"""Changed keys, or events, that are kept for a slow reader; beyond that it lags."""
+"""Maximum number of changed keys or events that are buffered for a slow subscriber."""
 
-PENDING_BYTES = 16 * 1024 * 1024
-"""Bytes of broadcasts, as they travelled, that are kept for a slow reader: 256 of the largest."""
+MAX_PENDING_BYTES = 16 * 1024 * 1024
+"""Maximum encoded size of the broadcasts buffered for a subscriber: 256 events of the maximum
+size.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """All watched values by name, as they are now."""
+    """The current state of all watched values, by name."""
 
     values: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Lagged:
-    """So many changes were dropped, because the reader was too slow; in a watch a fresh `Snapshot`
+    """The subscriber was too slow, and `missed` items were dropped. In a watch, a `Snapshot`
     follows.
     """
 
@@ -93,7 +95,7 @@ class EntryDeleted:
 
 @dataclass(frozen=True, slots=True)
 class ValueChanged:
-    """A register, a flag or a map of values has a new value."""
+    """A register, a flag or a map of nested values has changed."""
 
     name: str
     value: Any
@@ -112,48 +114,51 @@ Change = (
 
 
 class Signal:
-    """Wakes all that wait for the next item of a reader: tasks, and threads by their callbacks."""
+    """A resettable event that wakes the tasks and threads waiting for a subscription's next
+    item.
+    """
 
     def __init__(self) -> None:
-        self.schedule: Callable[[Callable[[], object]], object] = lambda wake: wake()
-        """Calls what wakes them: the door of a node does when a step is over."""
+        self.schedule: Callable[[Callable[[], object]], object] = lambda callback: callback()
+        """Runs a callback. A node replaces this, to defer callbacks until the critical section
+        ends.
+        """
         self._is_set = False
-        self._wakes: dict[Callable[[], object], None] = {}
+        self._callbacks: dict[Callable[[], object], None] = {}
 
     def set(self) -> None:
-        """There is an item, or the end."""
+        """Signal that an item is available or that the subscription has ended."""
         self._is_set = True
-        wakes, self._wakes = self._wakes, {}
-        for wake in wakes:
-            self.schedule(wake)
+        callbacks, self._callbacks = self._callbacks, {}
+        for callback in callbacks:
+            self.schedule(callback)
 
     def clear(self) -> None:
-        """There is no item left: the next `wait` waits for another `set`."""
+        """Reset the signal, so that the next `wait` blocks until the next `set`."""
         self._is_set = False
 
-    def call(self, wake: Callable[[], object]) -> None:
-        """Call this function once when it is set; at once if it is."""
+    def add_callback(self, callback: Callable[[], object]) -> None:
+        """Call `callback` once when the signal is set, or immediately if it is already set."""
         if self._is_set:
-            wake()
+            callback()
         else:
-            self._wakes[wake] = None
+            self._callbacks[callback] = None
 
-    def forget(self, wake: Callable[[], object]) -> None:
-        """Do not call this function any more."""
-        self._wakes.pop(wake, None)
+    def remove_callback(self, callback: Callable[[], object]) -> None:
+        self._callbacks.pop(callback, None)
 
     async def wait(self) -> None:
-        """Return when it is set; always a checkpoint."""
+        """Wait until the signal is set. This is always a checkpoint."""
         event = trio.Event()
-        self.call(event.set)
+        self.add_callback(event.set)
         try:
             await event.wait()
         finally:
-            self.forget(event.set)
+            self.remove_callback(event.set)
 
 
 class Nothing(Enum):
-    """The result of `Reader.poll` while there is no item."""
+    """The type of `YET`, which `Reader.poll` returns when no item is available."""
 
     YET = "yet"
 
@@ -166,9 +171,9 @@ P = ParamSpec("P")
 
 @uninterrupted
 class Reader(ABC, Generic[E]):
-    """What the iterators of this module share: they wait for items, and end when the node leaves.
+    """The base class of subscriptions: async iterators that end when the node leaves.
 
-    Several tasks may share one reader; each item goes to one of them.
+    Several tasks may share a subscription. Each item is delivered to exactly one task.
     """
 
     def __init_subclass__(cls) -> None:
@@ -177,33 +182,37 @@ class Reader(ABC, Generic[E]):
 
     def __init__(self) -> None:
         self.news = Signal()
-        """Set while there may be an item."""
+        """Set whenever an item may be available."""
         self.lock: NodeLock | None = None
-        """The door of its node, which refuses tasks of another thread or process: these would wait
-        for ever.
+        """The node's lock. It rejects tasks of other threads and processes, which would wait
+        forever.
         """
         self._closed = False
 
     @abstractmethod
     def poll(self) -> E | Nothing:
-        """The next item, without waiting, or `YET`. `StopAsyncIteration` at the end."""
+        """Return the next item without waiting, or `YET`. Raises `StopAsyncIteration` at the
+        end.
+        """
 
-    def poll_or_call(self, wake: Callable[[], object]) -> E | Nothing:
-        """The next item; without one, `wake` is called when there is one."""
+    def poll_or_call(self, callback: Callable[[], object]) -> E | Nothing:
+        """Return the next item, or return `YET` and call `callback` when an item may be
+        available.
+        """
         item = self.poll()
         if item is YET:
-            self.news.call(wake)
+            self.news.add_callback(callback)
         return item
 
-    def _none_left(self) -> Nothing:
-        """The result of `poll` when there is no item, and no news that were not looked at."""
+    def _no_item(self) -> Nothing:
+        """Clear the signal and return `YET`, or end the iteration if the subscription is closed."""
         if self._closed:
             raise StopAsyncIteration
         self.news.clear()
         return YET
 
     def close(self) -> None:
-        """The node has left: the iteration ends after the items that are still pending."""
+        """End the iteration once the pending items have been read."""
         self._closed = True
         self.news.set()
 
@@ -211,156 +220,166 @@ class Reader(ABC, Generic[E]):
         return self
 
     async def __anext__(self) -> E:
-        """The next item."""
         if self.lock is not None:
             self.lock.check()
         while True:
             await self.news.wait()
-            # A signal handler may change what the reader watches, so this is a step.
+            # Poll in a critical section, because a signal handler could change the watched data.
             item = self.poll() if self.lock is None else self.lock.read(type(self).poll, self)
             if item is not YET:
                 return item
 
 
-def is_of_users(name: str) -> bool:
+def is_user_name(name: str) -> bool:
     return not name.startswith(INTERNAL)
 
 
 class Watchers:
-    """The watchers of one store, by the beginning of the names that they watch: others cost a write
-    nothing.
+    """The watchers of a store, indexed by name prefix so that unrelated watchers do not slow down a
+    write.
     """
 
     def __init__(self) -> None:
         self.unfiltered: set[Any] = set()
-        """Those that are told of each key, also of internal names."""
+        """Observers that are notified of every key, including the keys of internal names."""
         self._by_prefix: dict[str, WeakSet[Watcher]] = {}
-        self._sizes: tuple[int, ...] = ()
-        """The lengths of these prefixes."""
-        self._most = 64
+        self._prefix_lengths: tuple[int, ...] = ()
+        self._prune_threshold = 64
 
     def add(self, watcher: Watcher) -> None:
-        """Tell it of changes, for as long as somebody has it."""
+        """Notify `watcher` of changes until it is garbage-collected."""
         self._by_prefix.setdefault(watcher.prefix, WeakSet()).add(watcher)
-        if len(self._by_prefix) > self._most:
-            self._by_prefix = {prefix: left for prefix, left in self._by_prefix.items() if left}
-            self._most = 2 * len(self._by_prefix) + 64
-        self._sizes = tuple({*self._sizes, len(watcher.prefix)})
+        if len(self._by_prefix) > self._prune_threshold:
+            self._by_prefix = {
+                prefix: watchers for prefix, watchers in self._by_prefix.items() if watchers
+            }
+            self._prune_threshold = 2 * len(self._by_prefix) + 64
+        self._prefix_lengths = tuple({*self._prefix_lengths, len(watcher.prefix)})
 
     def notice(self, key: bytes) -> None:
-        """A key of the store has changed."""
+        """Notify the matching watchers that the store's `key` has changed."""
         for each in self.unfiltered:
             each.notice(key)
         name = parse_key(key)[0]
-        for size in self._sizes:
+        for size in self._prefix_lengths:
             watchers = self._by_prefix.get(name[:size])
-            if watchers is not None and is_of_users(name):
+            if watchers is not None and is_user_name(name):
                 for watcher in watchers:
                     watcher.notice(key)
 
 
 class Watcher(Reader[Change]):
-    """Iterates over the changes of the values whose names start with `prefix`, for one reader."""
+    """A subscription to the changes of the values whose names start with `prefix`.
+
+    The constructor raises `ValueError` if `since` is not a valid `position`.
+    """
 
     def __init__(self, store: crdt.Store, prefix: str, since: str | None = None) -> None:
-        """`ValueError` when `since` is no `position`."""
         super().__init__()
         self._store = store
         self.prefix = prefix
         self._pending: dict[bytes, None] = {}
         self._missed = 0
-        self._fresh = True
-        self._told = crdt.CausalContext()
-        """What the store had seen when the reader had been told everything."""
+        self._needs_snapshot = True
+        self._delivered = crdt.CausalContext()
+        """The store's causal context at the last moment when the subscriber was caught up."""
         self.news.set()
         if since is not None:
             self._resume(since)
 
     def _resume(self, since: str) -> None:
-        """Go on where another reader was, if it is still known what has changed since."""
+        """Resume from the position `since`, if the store still knows what has changed since
+        then.
+        """
         try:
             position = urlsafe_b64decode(since.encode("ascii"))
             changed = self._store.changed_since(position, PENDING)
             if changed is not None:
-                self._told = self._store.read(position).known
+                self._delivered = self._store.read(position).known
         except (ValueError, crdt.CrdtError):
-            raise ValueError(f"{since[:40]!r} is no position of a watch") from None
+            raise ValueError(f"{since[:40]!r} is not a valid watch position") from None
         if changed is not None:
-            self._fresh = False
+            self._needs_snapshot = False
             for key in changed:
-                if is_of_users(name := parse_key(key)[0]) and name.startswith(self.prefix):
+                if is_user_name(name := parse_key(key)[0]) and name.startswith(self.prefix):
                     self.notice(key)
 
     @property
     def position(self) -> str:
-        """Where this reader is: `watch(since=…)` goes on there, also in a later run of the node.
-        What was read after the latest moment without news may come again.
+        """A token with which `watch(since=…)` resumes from here, even after a restart of the node.
+
+        Changes that were read since the subscriber was last caught up may be delivered again.
         """
-        return urlsafe_b64encode(self._store.position(self._told)).decode("ascii")
+        return urlsafe_b64encode(self._store.position(self._delivered)).decode("ascii")
 
     @property
     def caught_up(self) -> bool:
-        """Whether everything was told. Then what was read so far makes a state that this member
-        had: in between, a reader sees parts of batches, and effects before their causes.
-        """
-        return not (self._pending or self._missed or self._fresh)
+        """Whether all changes so far have been read.
 
-    def _all_told(self) -> None:
+        If so, the items read so far add up to a state that this member actually had. Otherwise the
+        subscriber may have seen part of a batch, or an effect before its cause.
+        """
+        return not (self._pending or self._missed or self._needs_snapshot)
+
+    def _advance_position(self) -> None:
         if not self._pending and not self._missed:
-            self._told = self._store.context.copy()
+            self._delivered = self._store.context.copy()
 
     def notice(self, key: bytes) -> None:
-        """The key of a watched name has changed."""
-        if self._fresh:
-            return  # the next snapshot contains it
+        """Record that the watched `key` has changed."""
+        if self._needs_snapshot:
+            # The upcoming snapshot will include this change.
+            return
         self.news.set()
-        self._pending.pop(key, None)  # its value is the latest, so it comes after the others
+        # Move the key to the end: its latest value may depend on the other pending changes.
+        self._pending.pop(key, None)
         self._pending[key] = None
         if len(self._pending) > PENDING:
             self._missed += len(self._pending)
             self._pending.clear()
 
     def poll(self) -> Change | Nothing:
-        """The next change; `NodeClosed` when the node has left and there is none."""
-        if self._fresh:
+        """Return the next change, or `YET`. Raises `NodeClosed` once the node has left."""
+        if self._needs_snapshot:
             return self._snapshot()
         if self._missed:
             missed = self._missed + len(self._pending)
-            self._missed, self._fresh = 0, True
+            self._missed, self._needs_snapshot = 0, True
             return Lagged(missed)
         if self._pending:
             key = next(iter(self._pending))
             del self._pending[key]
-            self._all_told()
+            self._advance_position()
             return self._change(key)
         if self._closed:
             raise NodeClosed("the node has left", remedy="watch another node")
-        self._all_told()  # there may have been news of other names
+        # Advance past any changes to names that are not watched.
+        self._advance_position()
         self.news.clear()
         return YET
 
-    def begin(self) -> Iterator[tuple[str, crdt.Replicated]] | None:
-        """What the next `Snapshot` has, to be read in parts; None when none is next."""
-        if not self._fresh:
+    def begin_snapshot(self) -> Iterator[tuple[str, crdt.Replicated]] | None:
+        """Return a lazy iterator over the next snapshot's values, or None if no snapshot is due."""
+        if not self._needs_snapshot:
             return None
-        self._fresh = False
+        self._needs_snapshot = False
         self._pending.clear()
-        self._all_told()
+        self._advance_position()
         types = self._store.types(self.prefix)
         return ((name, self._store.open(name, kind)) for name, kind in types)
 
     def _snapshot(self) -> Snapshot:
-        values = self.begin()
-        assert values is not None, "only a reader that lacks all values gets them"
+        values = self.begin_snapshot()
+        assert values is not None, "the caller checks that a snapshot is due"
         return Snapshot({name: value.value for name, value in values})
 
     def _change(self, key: bytes) -> Change:
         name, kind, section = parse_key(key)
         leaf = key[len(section) :]
         if kind is crdt.ORSet:
-            held = self._store.entries.get(key, ())
-            there = latest(held, self._store.clock) is not DELETED
-            return (ElementAdded if there else ElementRemoved)(name, key_to_element(leaf))
+            writes = self._store.entries.get(key, ())
+            is_present = latest(writes, self._store.clock) is not DELETED
+            return (ElementAdded if is_present else ElementRemoved)(name, key_to_element(leaf))
         if kind is crdt.LWWMap:
             entry = decode_key(leaf)
             try:
@@ -368,33 +387,34 @@ class Watcher(Reader[Change]):
                 return EntryPut(name, entry, entries[entry])
             except KeyError:
                 return EntryDeleted(name, entry)
-        # The name may have another type by now: then this value is empty.
+        # If the name has changed its type in the meantime, this value is empty.
         value = kind.over(self._store, section, (kind.KIND, len(section))).value
-        counts = issubclass(kind, crdt.GCounter | crdt.PNCounter | crdt.BoundedCounter)
-        return (CounterChanged if counts else ValueChanged)(name, value)
+        is_counter = issubclass(kind, crdt.GCounter | crdt.PNCounter | crdt.BoundedCounter)
+        return (CounterChanged if is_counter else ValueChanged)(name, value)
 
 
-TURNS = trio.Semaphore(16)
-"""How many clients read an item before other tasks run."""
+READ_SLOTS = trio.Semaphore(16)
+"""Limits how many clients read an item before other tasks get to run."""
 
 
 class InTurn(AsyncIterator[E]):
-    """A reader for one of many clients. An event wakes all of them at once. If they all went on at
-    once, a member with thousands would be silent for as long as that takes.
+    """Wraps the subscription of one of an agent's many clients, and limits concurrent reads.
+
+    An event wakes all clients at the same time. If thousands of clients ran back to back, the
+    member would stop responding to probes until they had finished.
     """
 
     def __init__(self, reader: Reader[Any]) -> None:
         self.reader = reader
 
     def poll(self) -> E | Nothing:
-        """The next item, without waiting."""
+        """Return the next item without waiting, or `YET`."""
         return self.reader.poll()
 
     async def __anext__(self) -> E:
-        """The next item."""
         while True:
             await self.reader.news.wait()
-            async with TURNS:
+            async with READ_SLOTS:
                 item = self.poll()
             if item is not YET:
                 return item
@@ -402,26 +422,26 @@ class InTurn(AsyncIterator[E]):
 
 @dataclass
 class Beginning:
-    """The values of a `Snapshot`, to be read in parts. Others may write in between: what changes
-    then is told after it.
+    """The values of a `Snapshot`, to be read incrementally.
+
+    Writes that happen during the read are delivered as changes afterwards.
     """
 
     values: Iterator[tuple[str, crdt.Replicated]]
 
 
 class InParts(InTurn[Change | Beginning]):
-    """The changes for one of many clients, who reads all values in parts."""
+    """A throttled watch that delivers each snapshot incrementally."""
 
     reader: Watcher
 
     def poll(self) -> Change | Beginning | Nothing:
-        """The next change, without waiting."""
-        values = self.reader.begin()
+        values = self.reader.begin_snapshot()
         return self.reader.poll() if values is None else Beginning(values)
 
 
 class EventReader(Reader[E | Lagged], Generic[E]):
-    """Iterates over events, for one reader."""
+    """A subscription to events, with a bounded buffer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -430,27 +450,27 @@ class EventReader(Reader[E | Lagged], Generic[E]):
         self._missed = 0
 
     def notice(self, event: E) -> None:
-        """An event happened."""
+        """Queue `event`, dropping the oldest events if the buffer is full."""
         self.news.set()
         self._pending.append(event)
         self._pending_bytes += _size(event)
-        while len(self._pending) > PENDING or self._pending_bytes > PENDING_BYTES:
-            self._take()
+        while len(self._pending) > PENDING or self._pending_bytes > MAX_PENDING_BYTES:
+            self._pop()
             self._missed += 1
 
-    def _take(self) -> E:
+    def _pop(self) -> E:
         event = self._pending.popleft()
         self._pending_bytes -= _size(event)
         return event
 
     def poll(self) -> E | Lagged | Nothing:
-        """The next event, or how many were dropped before it."""
+        """Return the next event or `YET`. If events were dropped, `Lagged` comes first."""
         if self._missed:
             missed, self._missed = self._missed, 0
             return Lagged(missed)
         if self._pending:
-            return self._take()
-        return self._none_left()
+            return self._pop()
+        return self._no_item()
 
 
 def _size(event: object) -> int:
@@ -458,48 +478,52 @@ def _size(event: object) -> int:
 
 
 class StateReader(Reader[E]):
-    """Iterates over the states of something, for one reader. A slow one gets the latest, and not
-    those before it.
+    """A subscription to a changing state. A slow subscriber gets only the latest state.
+
+    A new state is delivered only if its `fingerprint` differs from the previous state's.
     """
 
-    def __init__(self, state: Callable[[], E], essence: Callable[[E], object]) -> None:
-        """`essence` is what differs between two states of which a reader is told."""
+    def __init__(self, state: Callable[[], E], fingerprint: Callable[[E], object]) -> None:
         super().__init__()
         self._state = state
-        self._essence = essence
-        self._told: object = None
+        self._fingerprint = fingerprint
+        self._last_fingerprint: object = None
         self.news.set()
 
     def notice(self) -> None:
-        """There may be another state."""
+        """Signal that the state may have changed."""
         self.news.set()
 
     def poll(self) -> E | Nothing:
-        """The state, if it differs from the one that was returned last."""
-        self._none_left()
+        """Return the state if it has changed since the last read, and otherwise `YET`."""
+        self._no_item()
         state = self._state()
-        told = self._essence(state)
-        if told == self._told:
-            return YET  # it changed and changed back since the last read
-        self._told = told
+        fingerprint = self._fingerprint(state)
+        if fingerprint == self._last_fingerprint:
+            # The state has changed and changed back since the last read.
+            return YET
+        self._last_fingerprint = fingerprint
         return state
 
 
 class QuorumReader(StateReader[QuorumView]):
-    """Iterates over the states of the quorum view."""
+    """A subscription to the state of the quorum view."""
 
     def __init__(self, view: Callable[[], QuorumView]) -> None:
         super().__init__(view, lambda view: view.state)
 
 
-def while_kept(
-    notice: Callable[P, object], end: Callable[[Callable[P, None]], object]
+def weak_callback(
+    bound_method: Callable[P, object], unregister: Callable[[Callable[P, None]], object]
 ) -> Callable[P, None]:
-    """Calls a method of a reader for as long as its user keeps that; then `end` is called."""
-    weak = WeakMethod(notice, lambda _: end(follower))
+    """Return a callback that calls `bound_method` without keeping its object alive.
 
-    def follower(*args: P.args, **named: P.kwargs) -> None:
+    When the object is garbage-collected, `unregister` is called with the callback.
+    """
+    weak = WeakMethod(bound_method, lambda _: unregister(callback))
+
+    def callback(*args: P.args, **named: P.kwargs) -> None:
         if (method := weak()) is not None:
             method(*args, **named)
 
-    return follower
+    return callback

@@ -1,9 +1,9 @@
-"""The machine that a node runs on: socket, disk, time of day and randomness. Only the clock is
-trio's.
+"""The node's interface to the operating system: sockets, disk, wall clock and randomness.
 
-It is one object, so that a test can replace it: by a network that loses datagrams, a disk that
-loses writes, random numbers from a seed. `place` does so for one run of trio, in which nodes are
-created as usual; `sim.app` is built on that.
+Only the monotonic clock comes from trio. Everything else is behind a single object, so that a test
+can substitute a lossy network, a disk that loses writes, or seeded random numbers. `place` installs
+a substitute for the current trio run, in which nodes are then created as usual. `sim.app` is built
+on this.
 """
 
 from __future__ import annotations
@@ -34,21 +34,22 @@ from coterie.node.storage.disk import Disk
 
 log = logging.getLogger("coterie")
 
-UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The clock that goes on while the machine sleeps; on macOS it has the other name."""
+UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""The clock that keeps running while the host is suspended. On macOS, `CLOCK_MONOTONIC` does."""
 
 
-BOOT = Path("/proc/sys/kernel/random/boot_id")
-"""Where Linux names the start of the machine."""
+BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
+"""The file in which Linux publishes a unique id for each boot."""
 
-TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)
-"""The function of glibc that returns free memory; other C libraries have none, or need none."""
+MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)
+"""glibc's function for releasing free memory, or None with other C libraries."""
 
 
 @contextmanager
 def gc_paused() -> Iterator[None]:
-    """Keep Python from looking for garbage while data is loaded, which has none: that would take a
-    third of the time.
+    """Disable garbage collection while data is being loaded.
+
+    Loading creates no garbage, but the collector would take a third of the time.
     """
     if not gc.isenabled():
         yield
@@ -61,88 +62,110 @@ def gc_paused() -> Iterator[None]:
 
 
 class Socket(Protocol):
-    """The methods of a UDP socket that a node uses. None of them waits.
+    """The methods of a non-blocking UDP socket that a node uses.
 
-    `recvfrom` and `sendto` may fail because of a datagram that was sent earlier, and can be called
-    again at once.
+    `recvfrom` and `sendto` can fail because of an earlier datagram, and may be retried immediately.
     """
 
     def recvfrom(self, bufsize: int, /) -> tuple[bytes, Any]:
-        """The next datagram and its sender, (host, port, …); `BlockingIOError` if there is none."""
+        """Return the next datagram and its sender's address, or raise `BlockingIOError`."""
 
     def sendto(self, data: bytes, address: tuple[str, int], /) -> int:
-        """Send, or fail with an `OSError`."""
+        """Send a datagram, or raise `OSError`."""
 
     def close(self) -> None:
         """Release the address."""
 
 
 class Machine:
-    """The real machine."""
+    """The real operating system."""
 
     tells_version_1 = True
-    """Whether members of version 1 of the protocol may be on its network, and are to be told."""
+    """Whether the network may have members of protocol version 1, which must be notified of the
+    mismatch.
+    """
 
     def listen(self, *addresses: Address) -> tuple[Socket, Address]:
-        """A socket bound to this address, or to one of each family, and the first address at which
-        others reach it; `StartError` when it cannot be bound.
+        """Bind a socket to a single address, or to an address of each family.
+
+        Returns:
+            The socket, and the first address at which other members can reach it.
+
+        Raises:
+            StartError: The socket cannot be bound.
         """
         sock = udp.bind_all(addresses)
         for part in udp.parts_of(sock):
             error_queue.enable(part)
-        return sock, _reached(sock, addresses[0])
+        return sock, _reachable_address(sock, addresses[0])
 
     def group(self, config: Config) -> Group | None:
-        """The group of a node's application on this machine; None for a node without one."""
+        """Return the local group of the node's application, or None if it has no application."""
         return None if config.application is None else Group(config)
 
-    def announced(
-        self, config: Config, reached: Address, called: Collection[Address]
+    def advertised_address(
+        self, config: Config, local_address: Address, join_addresses: Collection[Address]
     ) -> tuple[Address, AddressFrom]:
-        """The address to announce for a socket that `listen` returned with the address `reached`,
-        given those that the node calls; and how it is known.
+        """Return the address to advertise, and how it was determined.
+
+        Args:
+            config: The node's settings.
+            local_address: The address that `listen` returned.
+            join_addresses: The resolved addresses that the node is going to join.
         """
         bound, all_bound = config.bind_address, config.bind_addresses
-        if called and not any(udp.can_send(at, to) for at in all_bound for to in called):
-            text = "no join address can be called: bind is %s, and %s has another address family"
+        if join_addresses and not any(
+            udp.can_send(at, to) for at in all_bound for to in join_addresses
+        ):
+            text = "no join address is reachable: bind is %s, and %s has another address family"
             log.warning(
                 text,
                 bound,
-                next(iter(called)),
+                next(iter(join_addresses)),
                 extra=log_event("join.uncallable", "address", "other"),
             )
         if config.advertise_addresses:
-            return given(config.advertise_addresses[0], reached), AddressFrom.CONFIGURATION
+            return with_default_port(
+                config.advertise_addresses[0], local_address
+            ), AddressFrom.CONFIGURATION
         if not udp.is_everywhere(bound):
-            return reached, AddressFrom.SOCKET
-        host = udp.advertised(Address(bound.host, reached.port), called)
-        return Address(host, reached.port), AddressFrom.GUESS
+            return local_address, AddressFrom.SOCKET
+        host = udp.advertised(Address(bound.host, local_address.port), join_addresses)
+        return Address(host, local_address.port), AddressFrom.GUESS
 
     def second_address(self, config: Config, sock: Any, first: Address) -> Address | None:
-        """The address of the other family to announce beside the `first`, if there is one."""
+        """Return the address of the other family to advertise in addition to `first`, if any."""
         if config.advertise_addresses:
-            second = [given(address, first) for address in config.advertise_addresses[1:]]
+            second = [
+                with_default_port(address, first) for address in config.advertise_addresses[1:]
+            ]
         elif len(config.bind_addresses) > 1:
-            second = [_reached(sock, config.bind_addresses[1])]
+            second = [_reachable_address(sock, config.bind_addresses[1])]
         else:
             return udp.other_family(config.bind_address, first)
         return next(iter(second), None)
 
-    def is_other(self, config: Config, reached: Address, to: Address) -> bool:
-        """Whether a join address can lead to another member. The socket may lack its address
-        family; and when it listens at all addresses of this machine, each of them is our own.
+    def can_reach_other_member(self, config: Config, local_address: Address, to: Address) -> bool:
+        """Return whether the join address `to` can lead to a member other than this node.
+
+        It cannot if the socket does not support its address family, or if it is the node's own
+        address. A socket that is bound to a wildcard address owns its port on every address of the
+        host.
         """
         bound = config.bind_address
-        if to == reached or not any(udp.can_send(at, to) for at in config.bind_addresses):
+        if to == local_address or not any(udp.can_send(at, to) for at in config.bind_addresses):
             return False
-        if to in [given(address, reached) for address in config.advertise_addresses]:
+        if to in [
+            with_default_port(address, local_address) for address in config.advertise_addresses
+        ]:
             return False
-        same = udp.is_everywhere(bound) and to.port == reached.port
+        same = udp.is_everywhere(bound) and to.port == local_address.port
         return not (same and self.is_local(to.host))
 
-    def fresh_port(self, sock: Any) -> socket.socket | udp.TwoSockets | None:
-        """Another socket at the same addresses, with a port that the kernel chooses; None where
-        that is of no use.
+    def temporary_socket(self, sock: Any) -> socket.socket | udp.TwoSockets | None:
+        """Bind a new socket to the addresses of `sock` with an ephemeral port.
+
+        Returns None if `sock` is not a real socket.
         """
         parts = udp.parts_of(sock)
         if not parts:
@@ -150,29 +173,33 @@ class Machine:
         return udp.bind_all([Address(part.getsockname()[0], 0) for part in parts])
 
     def lost_address(self, sock: Any) -> str | None:
-        """The address that a socket is bound to, if this machine no longer has it: nothing arrives
-        there, and nothing can be sent. None if all is well.
+        """Return the address that `sock` is bound to if the host has lost it, and otherwise None.
+
+        Such a socket can neither send nor receive.
         """
         hosts = [part.getsockname()[0] for part in udp.parts_of(sock)]
         return None if not hosts or any(map(udp.is_local, hosts)) else udp.plain(hosts[0])
 
     async def readable(self, sock: Any) -> None:
-        """Return when the socket has a datagram, or an error."""
+        """Wait until `sock` has a datagram or an error."""
         await trio.lowlevel.wait_readable(sock)
 
     def errors(self, sock: Any) -> error_queue.Errors:
-        """Take the errors about datagrams that did not arrive, without waiting."""
+        """Read the pending errors about undelivered datagrams, without waiting."""
         return error_queue.read(*(udp.parts_of(sock) or [sock]))
 
     def is_local(self, host: str) -> bool:
-        """Whether this is an address of this machine."""
+        """Return whether `host` is an address of this host."""
         return udp.is_local(host)
 
     def disk(self, directory: str | Path, secrets: Sequence[bytes]) -> Disk:
-        """The state in this directory, sealed with the first of these secrets; `StartError` when it
-        cannot be used.
+        """Open the state in `directory`, encrypted with the first of `secrets`.
+
+        Raises:
+            StartError: The directory cannot be used.
         """
-        Parts(Path(directory), secrets).seal()  # those of forked processes
+        # Also encrypt the subdirectories of forked processes.
+        Parts(Path(directory), secrets).seal()
         return Disk(directory, secrets)
 
     @property
@@ -181,63 +208,66 @@ class Machine:
         return socket.gethostname()
 
     def wall(self) -> int:
-        """The time of day, in nanoseconds since 1970."""
+        """Return the wall-clock time, in nanoseconds since 1970."""
         return time.time_ns()
 
     def uptime(self) -> float:
-        """The seconds since some moment, with those for which the machine slept, in any thread."""
-        return time.clock_gettime(UPTIME)
+        """Return a monotonic time in seconds that includes suspension. Any thread may call this."""
+        return time.clock_gettime(UPTIME_CLOCK)
 
     def trim_memory(self) -> None:
-        """Give the system what this process has freed. The C library keeps free memory below what
-        is in use: a few small objects can hold hundreds of megabytes. It takes a tenth of a second
-        for these, so another thread does it.
+        """Return freed memory to the operating system.
+
+        The C library retains free memory that lies below live allocations, so a few small objects
+        can pin hundreds of megabytes. Releasing that much takes 0.1 s, so a separate thread does
+        it.
         """
-        if TRIM is not None:
-            Thread(target=TRIM, args=(0,), name="coterie memory", daemon=True).start()
+        if MALLOC_TRIM is not None:
+            Thread(target=MALLOC_TRIM, args=(0,), name="coterie memory", daemon=True).start()
 
     def boot(self) -> str:
-        """What no other start of this machine has: the uptime of another one tells nothing. Empty
-        where that is not known.
+        """Return the host's boot id, or an empty string if it is unknown.
+
+        Values of `uptime` are comparable only within the same boot.
         """
         try:
-            return BOOT.read_text(encoding="ascii").strip()
+            return BOOT_ID_PATH.read_text(encoding="ascii").strip()
         except (OSError, ValueError):
             return ""
 
     def entropy(self, size: int) -> bytes:
-        """Random bytes for secrets."""
+        """Return `size` cryptographically secure random bytes."""
         return os.urandom(size)
 
     def random(self) -> Random:
-        """Random numbers for everything that need not be secret."""
+        """Return a random number generator for uses that are not security-sensitive."""
         return Random(os.urandom(16))
 
 
-def _reached(sock: Any, bound: Address) -> Address:
-    """Where others reach a socket that is bound there."""
+def _reachable_address(sock: Any, bound: Address) -> Address:
+    """Return the address at which other members can reach `sock`, which is bound to `bound`."""
     ports = {":" in part.getsockname()[0]: part.getsockname()[1] for part in udp.parts_of(sock)}
     return Address(udp.advertised(bound), ports[":" in bound.host])
 
 
-def given(advertised: Address, reached: Address) -> Address:
-    """An address from the configuration, with the port of the socket where it has none."""
-    return Address(advertised.host, advertised.port or reached.port)
+def with_default_port(advertised: Address, local_address: Address) -> Address:
+    """Return the configured address `advertised`, with the socket's port if it has no port."""
+    return Address(advertised.host, advertised.port or local_address.port)
 
 
-Placement = Callable[[Config], Machine]
-"""Chooses the machine for a node with this configuration."""
+SystemFactory = Callable[[Config], Machine]
+"""Returns the system interface for a node with the given settings."""
 
-_placement: trio.lowlevel.RunVar[Placement] = trio.lowlevel.RunVar(
+_system_factory: trio.lowlevel.RunVar[SystemFactory] = trio.lowlevel.RunVar(
     "coterie.placement", lambda _: Machine()
 )
 
 
-def place(placement: Placement) -> None:
-    """Put the nodes of this run of trio on other machines."""
-    _placement.set(placement)
+def place(factory: SystemFactory) -> None:
+    """Make all nodes of the current trio run get their system interface from `factory`."""
+    _system_factory.set(factory)
 
 
 def system_for(config: Config) -> Machine:
-    """The machine for a node with this configuration: the real one, unless `place` was called."""
-    return _placement.get()(config)
+    """Return the system interface for a node: the real system, unless `place` was called."""
+    return _system_factory.get()(config)

@@ -1,4 +1,4 @@
-"""Conditions on the tags of members, as they are typed: ``role=web``, ``zone~eu-*``."""
+"""Parses filters on member tags, such as ``role=web`` and ``zone~eu-*``."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from typing import Any
 
 Condition = tuple[str, str, str]
-"""``tags`` or ``patterns``, the tag, and the text."""
+"""The kind of filter (``tags`` or ``patterns``), the tag, and the value or pattern."""
 
 
 def parse(text: str) -> Condition:
-    """One condition; `ValueError` for anything else."""
+    """Parse a single filter. Raises `ValueError` if it is invalid."""
     for sign, kind in (("=", "tags"), ("~", "patterns")):
         key, found, value = text.partition(sign)
         if found and key and not set(key) & {"=", "~"}:
@@ -19,7 +19,9 @@ def parse(text: str) -> Condition:
 
 
 def selected(conditions: Iterable[Condition]) -> dict[str, Any]:
-    """All of them as the arguments of `coterie.gossip.where`, or the object of HTTP."""
+    """Combine filters into the arguments of `coterie.gossip.where`, which the HTTP API also
+    takes.
+    """
     found: dict[str, Any] = {}
     for kind, key, value in conditions:
         found.setdefault(kind, {})[key] = value

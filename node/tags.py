@@ -1,4 +1,4 @@
-"""This node's tags as a mapping that can be written to: `node.tags.update(role="web")`."""
+"""The local member's tags as a mutable mapping: `node.tags.update(role="web")`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from coterie.node.runtime import Runtime
 
 
 class Tags(MutableMapping[str, str]):
-    """Short texts that other members see beside the name. `ConfigError` for tags that cannot be
-    carried; then nothing is changed.
+    """Short strings that other members see along with this member's name.
 
-    Each change happens as a whole. Changes without an `await` between them are sent as one. A node
-    that is started again has the tags of its configuration.
+    Each change is atomic, and changes with no `await` between them are sent together. Invalid or
+    oversized tags raise `ConfigError` and change nothing. A restart resets the tags to the
+    configured values.
     """
 
     def __init__(self, runtime: Callable[[], Runtime]) -> None:
@@ -24,25 +24,25 @@ class Tags(MutableMapping[str, str]):
         self._door = runtime().lock
 
     @reads
-    def _all(self) -> dict[str, str]:
+    def _copy(self) -> dict[str, str]:
         return dict(self._runtime().started_peer().tags)
 
     @changes(answer=None)
     def _edit(self, edit: Callable[[dict[str, str]], Any]) -> Any:
-        """The result of a function that changes a copy of the tags, which then take its place."""
+        """Apply `edit` to a copy of the tags, store the copy, and return the result of `edit`."""
         tags = dict(self._runtime().started_peer().tags)
         result = edit(tags)
         self._runtime().set_tags(checked_tags(tags))
         return result
 
     def __getitem__(self, key: str) -> str:
-        return self._all()[key]
+        return self._copy()[key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._all())
+        return iter(self._copy())
 
     def __len__(self) -> int:
-        return len(self._all())
+        return len(self._copy())
 
     def __setitem__(self, key: str, value: str) -> None:
         self._edit(lambda tags: tags.__setitem__(key, value))
@@ -50,26 +50,26 @@ class Tags(MutableMapping[str, str]):
     def __delitem__(self, key: str) -> None:
         self._edit(lambda tags: tags.__delitem__(key))
 
-    def update(self, *others: Any, **more: str) -> None:
-        """Set some tags, all of them or none."""
-        given = dict(*others, **more)
-        self._edit(lambda tags: tags.update(given))
+    def update(self, *args: Any, **kwargs: str) -> None:
+        """Set several tags atomically."""
+        updates = dict(*args, **kwargs)
+        self._edit(lambda tags: tags.update(updates))
 
     def clear(self) -> None:
         """Delete all tags."""
         self._edit(lambda tags: tags.clear())
 
     def pop(self, *args: Any) -> Any:
-        """Delete a tag and return its text."""
+        """Delete a tag and return its value."""
         return self._edit(lambda tags: tags.pop(*args))
 
     def popitem(self) -> tuple[str, str]:
-        """Delete some tag and return it."""
+        """Delete an arbitrary tag and return its key and value."""
         return self._edit(lambda tags: tags.popitem())  # type: ignore[no-any-return]
 
     def setdefault(self, key: str, default: str = "") -> str:
-        """The text of a tag, which is set if it was not there."""
+        """Return the value of the tag `key`, first setting it to `default` if it is missing."""
         return self._edit(lambda tags: tags.setdefault(key, default))  # type: ignore[no-any-return]
 
     def __repr__(self) -> str:
-        return f"Tags({self._all()!r})"
+        return f"Tags({self._copy()!r})"

@@ -1,4 +1,4 @@
-"""What the log says of troubles that an operator can mend: the cause, and what to try."""
+"""Log messages for problems that an operator can fix. Each gives the cause and a remedy."""
 
 from __future__ import annotations
 
@@ -12,96 +12,99 @@ WORDS = {
     "unread": (
         "secret.differs",
         (
-            "{at} answers, and cannot read what this node sends;"
-            " compare `secret` and `cluster` of both{rest}"
+            "{at} cannot decrypt messages from this node;"
+            " check that `secret` and `cluster` match on both nodes{rest}"
         ),
     ),
     "unreadable": (
         "secret.differs",
         (
-            "what {at} sends cannot be read here; compare `secret` and `cluster` of both,"
-            " if it is to be in this cluster"
+            "cannot decrypt messages from {at}; if it belongs to this cluster,"
+            " check that `secret` and `cluster` match on both nodes"
         ),
     ),
     "elsewhere": (
         "secret.differs",
         (
-            "{at} answers, and cannot read what this node sends: it is another application, or"
+            "{at} cannot decrypt messages from this node: it is another application, or"
             " `secret` or `cluster` differ{rest}"
         ),
     ),
     "version": (
         "version.differs",
         (
-            "{at} speaks another version of the protocol, so it and this node cannot be in one"
-            " cluster; see Upgrading in the operator's guide"
+            "{at} uses another version of the protocol, so it cannot be in the same cluster as"
+            " this node; see Upgrading in the operator's guide"
         ),
     ),
     "not admitted": (
         "name.refused",
         (
-            "{member} at {at} does not count this node as a member:"
-            " another process has its name, or the clock of this machine is wrong"
+            "{member} at {at} does not accept this node as a member:"
+            " another process has its name, or this host's clock is wrong"
         ),
     ),
     "unreached": (
         "address.unreached",
         (
-            "{member} does not reach this node at {at}, which this node announces;"
+            "{member} cannot reach this node at its advertised address {at};"
             " check `advertise`, published ports and firewalls for UDP"
         ),
     ),
     "alone": (
         "agent.alone",
         (
-            "no other member has answered, so this node begins alone;"
-            " if there are others, check the addresses in `join`{rest}"
+            "no other member has answered, so this node starts alone;"
+            " if other members exist, check the addresses in `join`{rest}"
         ),
     ),
     "closed": (
         "secret.unsafe",
         (
             "members were expelled on both sides of a partition: until the next"
-            " `coterie keys add`, only members that both sides knew get in"
+            " `coterie keys add`, only members known to both sides can join"
         ),
     ),
     "secret lost": (
         "secret.lost",
         (
-            "the secrets were changed at two members at once, and what the other did counts;"
+            "two members changed the secrets concurrently, and the other change took effect;"
             " see `coterie keys list`"
         ),
     ),
     "outdated": (
         "secret.outdated",
         (
-            "the secret in the settings was removed from the cluster, and this node goes on"
-            " with a valid one; put that into `secret_file` before the next start"
+            "the secret in the settings was removed from the cluster, so this node is using"
+            " a valid secret instead; put a valid secret in `secret_file` before the next start"
         ),
     ),
     "last holder": (
         "data.unheld",
-        "this node leaves, and no other member holds all of its data; `handover` waits for one",
+        (
+            "this node is leaving, and no other member holds all of its data;"
+            " set `handover` to wait for a member that does"
+        ),
     ),
     "repaired": (
         "data.repaired",
         (
-            "{member} at {at} had data that this node lacked, although both have seen the same"
-            " changes; it is here now, and the disk or the memory of this machine may be damaged"
+            "{member} at {at} had data that this node was missing, although both have seen the same"
+            " changes; the data is repaired, but this host's disk or memory may be faulty"
         ),
     ),
     "renamed": (
         "name.changed",
         (
-            "{at} has the name of this machine too, so this node is called {member};"
-            " `name` gives it another"
+            "{at} has the same host name, so this node is called {member};"
+            " set `name` to choose another name"
         ),
     ),
     "copied": (
         "data.copied",
         (
-            "{at} runs with the key of this data directory, so this is a copy: this node is a new"
-            " member now, {member}, without the rights of bounded counters that came with it"
+            "{at} runs with the key of this data directory, so this is a copy: this node is now"
+            " the new member {member}, without the bounded-counter rights in the copied data"
         ),
     ),
 }
@@ -109,7 +112,7 @@ WORDS = {
 
 
 def sentence(trouble: Trouble, rest: str = "") -> LogMessage:
-    """The line for the log; some can have a `hint` at their end."""
+    """Return the log message for a warning. Some messages end with `rest`, the result of `port_hint`."""
     event, template = WORDS[trouble.kind]
     fields: dict[str, object] = {}
     if "{member}" in template:
@@ -120,28 +123,29 @@ def sentence(trouble: Trouble, rest: str = "") -> LogMessage:
     return LogMessage(text, log_event(event, **fields))
 
 
-def hint(trouble: Trouble, cluster: str | None, ports: CommonPorts | None) -> str:
-    """What the ports have to do with a trouble of a member of this cluster. It has common `ports`
-    if it belongs to an application with members on several machines.
+def port_hint(trouble: Trouble, cluster: str | None, ports: CommonPorts | None) -> str:
+    """Return advice about ports to append to the message for a warning, or an empty string.
+
+    `ports` are the well-known ports, if the node's application spans several hosts.
     """
     at = trouble.address
     if trouble.kind == "alone" and ports is not None:
         return f", and firewalls for UDP at ports {ports.usual} and {ports.own}"
     if trouble.kind == "elsewhere" and ports is not None:
-        return f"; nobody answers at port {ports.own} there, which firewalls have to let pass"
+        return f"; port {ports.own} on that host does not respond, and firewalls must allow it"
     if trouble.kind == "unread" and ports is None and cluster and at and at.port == GOSSIP_PORT:
         own = at._replace(port=common_ports(cluster).own)
-        return f"; if that is another cluster, `join` can name the port of this one: {own}"
+        return f"; if that is another cluster, put this cluster's port in `join`: {own}"
     return ""
 
 
 def conflict(event: NameConflict) -> LogMessage:
-    """The line for the log about another process with the name or the key of this node."""
+    """Return the log message for another process that has this node's name or key."""
     member = event.member
     text = (
         f"NameConflict: {member.name} at {member.address}: another process at {event.rival} has"
-        " this name, or this key, and others count only one of the two; try: for each its own"
-        " `name` and `data_dir` (--name and --data-dir)"
+        " the same name or key, and other members accept only one of the two; try: give each its"
+        " own `name` and `data_dir` (--name and --data-dir)"
     )
     extra = log_event(
         "name.conflict", member=member.name, address=member.address, rival=event.rival

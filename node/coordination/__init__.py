@@ -1,1 +1,3 @@
-"""What applications ask for beside data: who is present, who owns a key, and who leads."""
+"""Coordination primitives: presence, key ownership, leader election, rate limits, caches and
+sharding.
+"""

@@ -1,8 +1,13 @@
-"""`node.cache(group)`: a dictionary of this process, whose values all members can invalidate.
+"""`node.cache(group)`: a process-local LRU cache whose entries any member can invalidate.
 
-Any thread reads `CachedValues.held` without a lock. All changes are made in turn with the node's
-thread, so that no invalidation comes between the last look at a value and the moment when it is
-kept.
+Only invalidations are replicated. To avoid caching a stale value, the cache records which
+invalidations of a key were known when the computation of its value started. If another invalidation
+arrives before the value is stored, the value is discarded.
+
+Any thread can read `CachedValues.entries` without a lock. All changes are made under the node's
+lock, so no invalidation can arrive between the final check and the insertion.
+
+Concurrent calls of a memoized function share a single computation, which is called a *flight*.
 """
 
 from __future__ import annotations
@@ -32,110 +37,117 @@ from coterie.node.node_lock import in_forks, reads, uninterrupted
 P = ParamSpec("P")
 R = TypeVar("R")
 
-SIZE = 10_000
-"""The most values of a group that a member keeps, unless `node.cache` is told another number."""
+DEFAULT_SIZE = 10_000
+"""The default maximum number of entries per group."""
 
 
-class Began(NamedTuple):
-    """The moment when a value began to be computed."""
+class ComputeStart(NamedTuple):
+    """The moment at which the computation of a value started."""
 
     seen: Writes
-    """The invalidations of its key that were known then."""
+    """The invalidations of the key that were known at the time."""
     time: float
 
 
 class CachedValue(NamedTuple):
     value: Any
-    end: float
-    """When it is too old, by the clock of `CachedValues`."""
+    expires_at: float
+    """The expiry time, on the clock of `CachedValues`."""
     name: bytes
     seen: Writes
 
 
 class Flight(Future[Any]):
-    """A value that is being computed, for all callers that need it."""
+    """A computation in progress, shared by all callers that need its result."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.set_running_or_notify_cancel()  # a caller that is cancelled does not cancel it
-        self.began = Began(NONE, 0.0)
-        self.mark = object()
-        """Stands for it where its value must not be kept alive."""
+        # A running future cannot be cancelled, so a cancelled waiter does not affect the other
+        # waiters.
+        self.set_running_or_notify_cancel()
+        self.start = ComputeStart(NONE, 0.0)
+        self.token = object()
+        """Identifies the flight without keeping its result alive."""
 
 
 class CachedValues:
-    """The values of one group at one member."""
+    """The entries of a cache group at a single member."""
 
     def __init__(self, group: str) -> None:
         self.group = group
-        self.size = SIZE
+        self.size = DEFAULT_SIZE
         self.now: Callable[[], float] = lambda: 0.0
         self.reset()
-        _all.add(self)
+        _all_caches.add(self)
 
     def reset(self) -> None:
-        """Drop everything: this member is not told of invalidations any more."""
-        self.held: OrderedDict[Hashable, CachedValue] = OrderedDict()
-        """The values by key, the one that was used last at the end."""
+        """Drop all entries, because this member no longer receives invalidations."""
+        self.entries: OrderedDict[Hashable, CachedValue] = OrderedDict()
+        """The entries by key, least recently used first."""
         self._keys: dict[bytes, tuple[Hashable, ...]] = {}
-        """Their keys, by the name under which these are invalidated."""
-        self._ending: dict[int, dict[Hashable, None]] = {}
-        """The same keys, by the second in which they are too old."""
+        """The keys, indexed by the name under which they are invalidated."""
+        self._expiring: dict[int, dict[Hashable, None]] = {}
+        """The keys, indexed by the second in which they expire."""
         self._flights: dict[Hashable, Flight] = {}
         self._cleared = NONE
         self._peer: Peer | None = None
 
     def attach(self, peer: Peer, uptime: Callable[[], float]) -> Invalidations:
-        """Be told of invalidations by this peer from now on, and of the time by this clock."""
+        """Subscribe to the invalidations of `peer`, and use `uptime` as the clock."""
         if self._peer is not peer:
             self.reset()
             self._peer, self.now = peer, uptime
-            self._invalidations = peer.invalidations(self.group, self._look_at)
+            self._invalidations = peer.invalidations(self.group, self._on_invalidation)
             self._cleared = self._invalidations.of_all()
         return self._invalidations
 
     # Values.
 
     def find(self, key: Hashable) -> CachedValue | None:
-        """The value under a key, if it is there and not too old."""
-        held = self.held
+        """Return the entry for `key`, or None if it is missing or expired."""
+        entries = self.entries
         try:
-            kept = held.get(key)
-        except TypeError:  # a key without a hash
+            entry = entries.get(key)
+        # The key is unhashable.
+        except TypeError:
             return None
-        if kept is None or kept.end <= self.now():
+        if entry is None or entry.expires_at <= self.now():
             return None
-        try:  # noqa: SIM105  # faster
-            held.move_to_end(key)
-        except KeyError:  # it was dropped just now
+        try:  # noqa: SIM105  # faster than suppress()
+            entries.move_to_end(key)
+        # Another thread has just dropped the entry.
+        except KeyError:
             pass
-        return kept
+        return entry
 
-    def begin(self, name: bytes) -> Began:
-        """A value begins to be computed now."""
-        return Began(self._invalidations.seen(name), self.now())
+    def start_computing(self, name: bytes) -> ComputeStart:
+        """Return the state against which a value that is computed from now on will be checked."""
+        return ComputeStart(self._invalidations.seen(name), self.now())
 
-    def keep(self, key: Hashable, name: bytes, value: Any, began: Began, life: float) -> bool:
-        """Keep a value for so many seconds from its beginning; False when it is out of date, or
-        too old, already.
+    def store(
+        self, key: Hashable, name: bytes, value: Any, start: ComputeStart, ttl_seconds: float
+    ) -> bool:
+        """Cache `value` for `ttl_seconds`, counted from `start`.
+
+        Returns False, and caches nothing, if the value has already expired or been invalidated.
         """
         self._drop(key)
-        end = began.time + life
-        if end <= self.now() or not self._invalidations.seen(name) <= began.seen:
+        expires_at = start.time + ttl_seconds
+        if expires_at <= self.now() or not self._invalidations.seen(name) <= start.seen:
             return False
-        while len(self.held) >= self.size:
-            self._forget_key(*self.held.popitem(last=False))
+        while len(self.entries) >= self.size:
+            self._forget_key(*self.entries.popitem(last=False))
         self._keys[name] = (*self._keys.get(name, ()), key)
-        self._ending.setdefault(int(end), {})[key] = None
-        self.held[key] = CachedValue(value, end, name, began.seen)
+        self._expiring.setdefault(int(expires_at), {})[key] = None
+        self.entries[key] = CachedValue(value, expires_at, name, start.seen)
         return True
 
     def drop_expired(self) -> bool:
-        """Drop the values that got too old in one second, so that their memory is free; whether
-        there were any.
+        """Free the entries of one past second of expiry times, and return whether there were
+        any.
         """
         now = int(self.now())
-        for second, keys in self._ending.items():
+        for second, keys in self._expiring.items():
             if second < now:
                 for key in list(keys):
                     self._drop(key)
@@ -143,63 +155,70 @@ class CachedValues:
         return False
 
     def _drop(self, key: Hashable) -> None:
-        kept = self.held.pop(key, None)
-        if kept is not None:
-            self._forget_key(key, kept)
+        entry = self.entries.pop(key, None)
+        if entry is not None:
+            self._forget_key(key, entry)
 
-    def _forget_key(self, key: Hashable, kept: CachedValue) -> None:
-        same = self._ending[int(kept.end)]
-        del same[key]
-        if not same:
-            del self._ending[int(kept.end)]
-        left = tuple(each for each in self._keys.pop(kept.name, ()) if each != key)
-        if left:
-            self._keys[kept.name] = left
+    def _forget_key(self, key: Hashable, entry: CachedValue) -> None:
+        bucket = self._expiring[int(entry.expires_at)]
+        del bucket[key]
+        if not bucket:
+            del self._expiring[int(entry.expires_at)]
+        remaining = tuple(each for each in self._keys.pop(entry.name, ()) if each != key)
+        if remaining:
+            self._keys[entry.name] = remaining
 
-    def _look_at(self, name: bytes | None) -> None:
-        """There may be another invalidation, of this name or of all."""
+    def _on_invalidation(self, name: bytes | None) -> None:
+        """Drop the entries that an invalidation of `name` has made stale. None means the whole
+        group.
+        """
         if name is None:
             cleared = self._invalidations.of_all()
             if not cleared <= self._cleared:
                 self._cleared = cleared
-                self.held, self._keys, self._ending = OrderedDict(), {}, {}
+                self.entries, self._keys, self._expiring = OrderedDict(), {}, {}
         elif name in self._keys:
             seen = self._invalidations.seen(name)
             for key in self._keys[name]:
-                if not seen <= self.held[key].seen:
+                if not seen <= self.entries[key].seen:
                     self._drop(key)
 
-    # Values that several callers need at once.
+    # Shared computations.
 
-    def take_off(self, key: Hashable, name: bytes, mine: Flight) -> Flight | CachedValue:
-        """The value under a key; or the flight that computes it, which is `mine` unless another one
-        has begun that is not out of date.
+    def take_off(self, key: Hashable, name: bytes, own_flight: Flight) -> Flight | CachedValue:
+        """Return the cached entry for `key`, or the flight that is computing it.
+
+        The result is `own_flight`, unless another flight is in progress and has not been
+        invalidated.
         """
-        kept = self.find(key)
-        if kept is not None:
-            return kept
-        mine.began = self.begin(name)
+        entry = self.find(key)
+        if entry is not None:
+            return entry
+        own_flight.start = self.start_computing(name)
         other = self._flights.get(key)
-        if other is not None and mine.began.seen <= other.began.seen:
+        if other is not None and own_flight.start.seen <= other.start.seen:
             return other
-        self._flights[key] = mine
-        return mine
+        self._flights[key] = own_flight
+        return own_flight
 
-    def land(self, key: Hashable, mine: Flight) -> None:
-        """This flight is over."""
-        if self._flights.get(key) is mine:
+    def land(self, key: Hashable, own_flight: Flight) -> None:
+        """Unregister a finished flight."""
+        if self._flights.get(key) is own_flight:
             del self._flights[key]
 
 
-def name_of(key: object) -> bytes:
-    """The name under which a key is invalidated: equal for equal keys, in every process.
-    `TypeError` for what is no plain data.
+def invalidation_name(key: object) -> bytes:
+    """Return the hash under which `key` is invalidated. Equal keys have equal hashes in every
+    process.
+
+    Raises:
+        TypeError: `key` is not plain data.
     """
-    return blake2b(ascii(_plain(key)).encode(), digest_size=16).digest()
+    return blake2b(ascii(_canonical(key)).encode(), digest_size=16).digest()
 
 
-def _plain(key: object) -> object:
-    """A key without differences that Python does not see either: 1, 1.0 and True are equal."""
+def _canonical(key: object) -> object:
+    """Normalize `key` so that keys that compare equal, such as 1, 1.0 and True, are identical."""
     if key is None or type(key) in (str, bytes, int):
         return key
     if isinstance(key, float):
@@ -211,60 +230,69 @@ def _plain(key: object) -> object:
     if isinstance(key, bytes):
         return bytes(key)
     if isinstance(key, tuple):
-        return tuple(map(_plain, key))
+        return tuple(map(_canonical, key))
     if isinstance(key, list):
-        return list(map(_plain, key))
+        return list(map(_canonical, key))
     if isinstance(key, dict):
-        return {"": sorted(ascii((_plain(name), _plain(each))) for name, each in key.items())}
+        return {
+            "": sorted(ascii((_canonical(name), _canonical(each))) for name, each in key.items())
+        }
     raise TypeError(
-        f"a {type(key).__name__} cannot be part of a key: text, bytes, numbers, None, and tuples"
-        " of these"
+        f"a {type(key).__name__} cannot be part of a key: use str, bytes, numbers, None, or"
+        " tuples of these"
     )
 
 
-def check_life(ttl: float | None) -> float:
-    """The seconds that a value lives: by default as long as possible. `TypeError` or `ValueError`
-    for what is no time to live, or too long.
-    """
+def check_ttl(ttl: float | None) -> float:
+    """Validate `ttl` and return it in seconds. None stands for the maximum."""
     if ttl is None:
         return LIFE_MAX
     if type(ttl) not in (int, float):
-        raise TypeError(f"ttl is a number of seconds, not {type(ttl).__name__}")
+        raise TypeError(f"ttl must be a number of seconds, got {type(ttl).__name__}")
     if not 0 < ttl <= LIFE_MAX:
-        raise ValueError(f"a value is cached for more than 0 s and at most {LIFE_MAX:.0f} s")
+        raise ValueError(f"ttl must be more than 0 s and at most {LIFE_MAX:.0f} s, got {ttl}")
     return ttl
 
 
-_all = in_forks(CachedValues.reset)
-"""Its parent's node does not tell a forked child of invalidations."""
+_all_caches = in_forks(CachedValues.reset)
+"""All caches. A forked child empties them, because only the parent's node receives
+invalidations.
+"""
 
-MISSES_MAX = 1000
-"""The most keys of which a thread or task remembers when it missed them: for a program that looks
-for many values before it computes those that are missing."""
+MAX_TRACKED_MISSES = 1000
+"""Maximum number of misses that are tracked per thread or task. An application may look up many
+keys before it computes the missing values.
+"""
 
-_missed: ContextVar[dict[tuple[str, Hashable], Began]] = ContextVar("coterie caches", default={})  # noqa: B039  # never changed
-"""What this thread or task did not find, by group and key, and has not put since."""
+_missed: ContextVar[dict[tuple[str, Hashable], ComputeStart]] = ContextVar(
+    "coterie caches",
+    default={},  # noqa: B039  # never mutated
+)
+"""The cache misses of the current thread or task that no `put` has followed yet, by group and
+key.
+"""
 
 
-Key = Callable[..., Any]
-"""Returns what tells the arguments of a call apart."""
+KeyFunction = Callable[..., Any]
+"""Computes a cache key from the arguments of a call."""
 
-_under_way: ContextVar[tuple[object, ...]] = ContextVar("coterie flights", default=())
-"""The marks of the flights within which this thread or task computes."""
+_enclosing_flights: ContextVar[tuple[object, ...]] = ContextVar("coterie flights", default=())
+"""The tokens of the flights that the current thread or task is computing."""
 
 
 class Memoized(Protocol[P, R]):
     """A function whose results are cached."""
 
     __wrapped__: Callable[P, R]
-    """The function itself: it computes each time."""
+    """The original function, which bypasses the cache."""
 
-    def __call__(self, *args: P.args, **named: P.kwargs) -> R:
-        """The result for these arguments."""
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Return the cached result for these arguments, computing it if necessary."""
 
-    def invalidate(self, *args: P.args, **named: P.kwargs) -> None:
-        """Let all members drop the result for these arguments. Of a method, the first one is the
-        object: `Shop.price.invalidate(shop, 17)`.
+    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Invalidate the result for these arguments at all members.
+
+        For a method, pass the instance first: `Shop.price.invalidate(shop, 17)`.
         """
 
     @overload
@@ -276,14 +304,14 @@ class Memoized(Protocol[P, R]):
 
 @uninterrupted
 class Cache(Handle):
-    """Values that this process has computed or fetched, until any member invalidates them.
+    """Holds values that this process has computed or fetched, until any member invalidates them.
 
-    The values can be of any type, and stay in this process: only invalidations go to the other
-    members. Keys are text, bytes, numbers, None, and tuples of these. As in a dictionary, 1, 1.0
-    and True are one key.
+    Values can be of any type and never leave this process; only invalidations are replicated. Keys
+    are strings, bytes, numbers, None, or tuples of these. As in a dictionary, 1, 1.0 and True are
+    the same key.
 
-    A value lives for `ttl` seconds at most, counted from the moment when its key was looked for and
-    not found. If the key is invalidated after that moment, the value is not kept.
+    An entry expires at most `ttl` seconds after the cache miss that led to it. If the key is
+    invalidated between the miss and the `put`, the value is not cached.
     """
 
     def __init__(
@@ -296,9 +324,9 @@ class Cache(Handle):
     ) -> None:
         check_topic(group)
         if size is not None and (type(size) is not int or size < 1):
-            raise ValueError(f"size is the number of values that are kept, from 1, not {size!r}")
+            raise ValueError(f"size must be a positive integer, got {size!r}")
         self.group = group
-        self._life = check_life(ttl)
+        self._ttl = check_ttl(ttl)
         super().__init__(runtime)
         self.values = caches.setdefault(group, CachedValues(group))
         self.values.size = size or self.values.size
@@ -306,66 +334,69 @@ class Cache(Handle):
     # Values.
 
     def get(self, key: Any, default: Any = None) -> Any:
-        """The value under a key, or `default`."""
-        kept = self.values.find(key)
-        if kept is not None:
-            return kept.value
-        self._miss(key)
+        """Return the cached value for `key`, or `default`."""
+        entry = self.values.find(key)
+        if entry is not None:
+            return entry.value
+        self._record_miss(key)
         return default
 
     __iter__ = None
-    """Other threads change the values meanwhile."""
+    """A cache is not iterable, because other threads can change it at any time."""
 
     def __getitem__(self, key: Any) -> Any:
-        kept = self.values.find(key)
-        if kept is None:
-            self._miss(key)
+        entry = self.values.find(key)
+        if entry is None:
+            self._record_miss(key)
             raise KeyError(key)
-        return kept.value
+        return entry.value
 
     def __contains__(self, key: Any) -> bool:
         found = self.values.find(key) is not None
         if not found:
-            self._miss(key)
+            self._record_miss(key)
         return found
 
     @reads
-    def _miss(self, key: Any) -> None:
-        """Remember that a value of this key may be computed from now on."""
-        name = name_of(key)
+    def _record_miss(self, key: Any) -> None:
+        """Record that the caller may be about to compute the value for `key`."""
+        name = invalidation_name(key)
         self._attached()
-        missed = {**_missed.get(), (self.group, key): self.values.begin(name)}
-        if len(missed) > MISSES_MAX:
-            missed = dict(islice(missed.items(), MISSES_MAX // 2, None))
+        missed = {**_missed.get(), (self.group, key): self.values.start_computing(name)}
+        if len(missed) > MAX_TRACKED_MISSES:
+            missed = dict(islice(missed.items(), MAX_TRACKED_MISSES // 2, None))
         _missed.set(missed)
 
     @changes(answer=lambda *_, **__: True)
     def put(self, key: Any, value: Any, ttl: float | None = None) -> bool:
-        """Keep a value in this process, for `ttl` seconds at most. False, and it is not kept, if
-        the key was invalidated since this thread or task had looked for it.
+        """Cache `value` in this process for at most `ttl` seconds.
+
+        Returns:
+            False if the value was not cached, because `key` was invalidated or the TTL elapsed
+            after the current thread or task missed it.
         """
-        life = self._life if ttl is None else check_life(ttl)
-        name = name_of(key)
+        ttl_seconds = self._ttl if ttl is None else check_ttl(ttl)
+        name = invalidation_name(key)
         self._attached()
         missed = dict(_missed.get())
-        began = missed.pop((self.group, key), None)
-        if began is None:
-            began = self.values.begin(name)
+        start = missed.pop((self.group, key), None)
+        if start is None:
+            start = self.values.start_computing(name)
         else:
             _missed.set(missed)
-        return self.values.keep(key, name, value, began, life)
+        return self.values.store(key, name, value, start, ttl_seconds)
 
     __setitem__ = put
 
     def invalidate(self, key: Any) -> None:
-        """Let all members drop their values of a key: what they were computed from has changed."""
-        self.invalidate_name(name_of(key))
+        """Invalidate `key` at all members. Call this after changing the underlying data."""
+        self.invalidate_name(invalidation_name(key))
 
     __delitem__ = invalidate
 
     @changes(answer=None)
     def clear(self) -> None:
-        """Let all members drop all values of this group."""
+        """Invalidate all entries of this group at all members."""
         self._attached().clear()
 
     def __repr__(self) -> str:
@@ -378,7 +409,7 @@ class Cache(Handle):
 
     @overload
     def memoize(
-        self, /, *, ttl: float | None = None, key: Key | None = None
+        self, /, *, ttl: float | None = None, key: KeyFunction | None = None
     ) -> Callable[[Callable[P, R]], Memoized[P, R]]: ...
 
     def memoize(
@@ -387,215 +418,245 @@ class Cache(Handle):
         /,
         *,
         ttl: float | None = None,
-        key: Key | None = None,
+        key: KeyFunction | None = None,
     ) -> Any:
-        """Keep the results of a function, plain or async: `@cache.memoize(ttl=60)`.
+        """Cache the results of a sync or async function: `@cache.memoize(ttl=60)`.
 
-        Callers that need the same result at the same time wait for one computation. An exception is
-        raised in all of them, and not kept. `function.invalidate(*args)` lets all members drop the
-        result for these arguments. While the node does not run, each call computes.
+        Concurrent callers with the same arguments share a single computation. If it raises, all of
+        them get the exception, and nothing is cached. `function.invalidate(*args)` invalidates a
+        result at all members. While the node is not running, every call computes its result.
 
-        Arguments are plain data. For others, `key` is called with them, and returns what tells them
-        apart: `key=lambda self, number: number` for a method whose objects all give the same.
+        Args:
+            function: The function, if the decorator is used without parentheses.
+            ttl: Maximum lifetime of a result, in seconds.
+            key: Computes the cache key from the arguments. It is required unless all arguments are
+                plain data. For a method whose result does not depend on the instance, use
+                `key=lambda self, number: number`.
         """
-        life = self._life if ttl is None else check_life(ttl)
+        ttl_seconds = self._ttl if ttl is None else check_ttl(ttl)
 
         def decorate(function: Callable[..., Any]) -> Any:
-            return memoized(self, function, life, key)
+            return memoized(self, function, ttl_seconds, key)
 
         return decorate if function is None else decorate(function)
 
-    # For functions whose results are cached.
+    # Internal support for memoized functions.
 
     def _attached(self) -> Invalidations:
         return self.values.attach(self._peer(), self._runtime().system.uptime)
 
     @reads
-    def take_off(self, key: Hashable, name: bytes, mine: Flight) -> Flight | CachedValue:
-        """The value under a key, or the flight that computes it: see `CachedValues`."""
+    def take_off(self, key: Hashable, name: bytes, own_flight: Flight) -> Flight | CachedValue:
+        """Return the cached entry for `key`, or the flight that is computing it. For internal
+        use.
+        """
         self._attached()
-        return self.values.take_off(key, name, mine)
+        return self.values.take_off(key, name, own_flight)
 
     @changes(answer=None)
-    def land(self, key: Hashable, name: bytes, mine: Flight, life: float) -> None:
-        """Keep the value of a flight, if it has one."""
+    def land(self, key: Hashable, name: bytes, own_flight: Flight, ttl_seconds: float) -> None:
+        """Finish a flight, and cache its result unless it failed. For internal use."""
         self._attached()
-        if mine.exception() is None:
-            self.values.keep(key, name, mine.result(), mine.began, life)
-        self.values.land(key, mine)
+        if own_flight.exception() is None:
+            self.values.store(key, name, own_flight.result(), own_flight.start, ttl_seconds)
+        self.values.land(key, own_flight)
 
     @changes(answer=None)
     def invalidate_name(self, name: bytes) -> None:
-        """Let all members drop what they have under this name."""
+        """Invalidate the entries whose key has the hash `name`, at all members. For internal
+        use.
+        """
         self._attached().invalidate(name)
 
 
-# Functions whose results are cached.
+# Memoization.
 
 
-class Abandoned(Exception):  # noqa: N818  # no caller sees it
-    """The caller that computed a value was interrupted: another one has to."""
+class Abandoned(Exception):  # noqa: N818  # never reaches the application
+    """The caller that was computing a value was interrupted, so a waiting caller must take over."""
 
 
-def memoized(cache: Cache, function: Callable[..., Any], life: float, key: Key | None) -> Any:
-    """The function with a cache in front. `TypeError` for one that returns no value but a
-    generator, which could be used only once.
+def memoized(
+    cache: Cache, function: Callable[..., Any], ttl_seconds: float, key: KeyFunction | None
+) -> Any:
+    """Wrap `function` with `cache`. Generators are rejected, since their result can be used only
+    once.
     """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{function.__qualname__} is a generator: its result can be used only once")
-    calls = MemoizedCalls(cache, function, life, key)
-    find, mark = cache.values.find, calls.mark
+    calls = MemoizedCalls(cache, function, ttl_seconds, key)
+    find, token = cache.values.find, calls.token
 
     if inspect.iscoroutinefunction(function):
 
         @wraps(function)
-        async def call(*args: Any, **named: Any) -> Any:
-            kept = find(calls.key_of(args, named) if named or key else (mark, args))
-            return await calls.wait(args, named) if kept is None else kept.value
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            entry = find(calls.key_of(args, kwargs) if kwargs or key else (token, args))
+            return await calls.wait(args, kwargs) if entry is None else entry.value
 
     else:
 
         @wraps(function)
-        def call(*args: Any, **named: Any) -> Any:
-            kept = find(calls.key_of(args, named) if named or key else (mark, args))
-            return calls.run(args, named) if kept is None else kept.value
+        def call(*args: Any, **kwargs: Any) -> Any:
+            entry = find(calls.key_of(args, kwargs) if kwargs or key else (token, args))
+            return calls.run(args, kwargs) if entry is None else entry.value
 
     call.invalidate = calls.invalidate  # type: ignore[attr-defined]
     return call
 
 
 class MemoizedCalls:
-    """The calls of one function that have to compute, or to wait for another one."""
+    """The slow path of a memoized function: computes a result, or waits for a concurrent call."""
 
     def __init__(
-        self, cache: Cache, function: Callable[..., Any], life: float, key: Key | None
+        self,
+        cache: Cache,
+        function: Callable[..., Any],
+        ttl_seconds: float,
+        key: KeyFunction | None,
     ) -> None:
         self._cache = cache
         self._function = function
-        self._life = life
+        self._ttl = ttl_seconds
         self._key = key
         self._signature = inspect.signature(function)
-        self.mark = object()
-        """Begins the keys of this function in the cache."""
+        self.token = object()
+        """The first element of every cache key of this function."""
 
-    def key_of(self, args: tuple[Any, ...], named: dict[str, Any]) -> Hashable:
-        """The key of a result in this process: quick to make, so one result may have several."""
-        if self._key is not None:
-            key: Hashable = (self.mark, self._key(*args, **named))
-        else:
-            key = (self.mark, args, *named.items()) if named else (self.mark, args)
-        try:
-            hash(key)
-        except TypeError:  # a list or a dictionary counts by its content
-            return self.mark, self.name_of(args, named)
-        return key
+    def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
+        """Return the process-local key for a call.
 
-    def name_of(self, args: tuple[Any, ...], named: dict[str, Any]) -> bytes:
-        """The name under which a result is invalidated: the same however the arguments are given.
-        It has no module, because that of a program is another one where it is imported.
+        The key is cheap to build but not canonical: positional and keyword arguments give different
+        keys.
         """
         if self._key is not None:
-            told = self._key(*args, **named)
+            key: Hashable = (self.token, self._key(*args, **kwargs))
         else:
-            bound = self._signature.bind(*args, **named)
-            bound.apply_defaults()
-            told = (bound.args, bound.kwargs)
+            key = (self.token, args, *kwargs.items()) if kwargs else (self.token, args)
         try:
-            return name_of((self._function.__qualname__, told))
+            hash(key)
+        # Lists and dictionaries are unhashable, so they are keyed by a hash of their contents.
+        except TypeError:
+            return self.token, self.invalidation_name(args, kwargs)
+        return key
+
+    def invalidation_name(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Return the name under which a result is invalidated, however the arguments were passed.
+
+        The name omits the module, because a script's module name changes when the script is
+        imported.
+        """
+        if self._key is not None:
+            arguments = self._key(*args, **kwargs)
+        else:
+            bound = self._signature.bind(*args, **kwargs)
+            bound.apply_defaults()
+            arguments = (bound.args, bound.kwargs)
+        try:
+            return invalidation_name((self._function.__qualname__, arguments))
         except TypeError as error:
             raise TypeError(
-                f"the results of {self._function.__qualname__} cannot be told apart: {error};"
-                " try: memoize(key=…)"
+                f"cannot build a cache key for {self._function.__qualname__} from its arguments:"
+                f" {error}; try: use memoize(key=…)"
             ) from None
 
-    def run(self, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """The result of a plain function."""
-        key = self.key_of(args, named)
-        kept = self._cache.values.find(key)  # a list among the arguments gave another one before
-        name = b"" if kept else self.name_of(args, named)
-        while kept is None:
-            with self._flight(key, name) as (mine, found):
+    def run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the result of a sync function."""
+        key = self.key_of(args, kwargs)
+        # Look again, because the fast path uses a different key if an argument is unhashable.
+        entry = self._cache.values.find(key)
+        name = b"" if entry else self.invalidation_name(args, kwargs)
+        while entry is None:
+            with self._flight(key, name) as (own_flight, found):
                 if isinstance(found, CachedValue):
                     return found.value
-                if found is mine:
-                    with settling(mine):
-                        mine.set_result(self._function(*args, **named))
+                if found is own_flight:
+                    with computing(own_flight):
+                        own_flight.set_result(self._function(*args, **kwargs))
                 with suppress(Abandoned):
                     return found.result()
-        return kept.value
+        return entry.value
 
-    async def wait(self, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """The result of an async one."""
-        key = self.key_of(args, named)
-        kept = self._cache.values.find(key)
-        name = b"" if kept else self.name_of(args, named)
-        while kept is None:
-            with self._flight(key, name) as (mine, found):
+    async def wait(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the result of an async function."""
+        key = self.key_of(args, kwargs)
+        entry = self._cache.values.find(key)
+        name = b"" if entry else self.invalidation_name(args, kwargs)
+        while entry is None:
+            with self._flight(key, name) as (own_flight, found):
                 if isinstance(found, CachedValue):
                     return found.value
-                if found is mine:
-                    with settling(mine):
-                        mine.set_result(await self._function(*args, **named))
+                if found is own_flight:
+                    with computing(own_flight):
+                        own_flight.set_result(await self._function(*args, **kwargs))
                 with suppress(Abandoned):
                     return await result_of(found)
-        return kept.value
+        return entry.value
 
     @contextmanager
     def _flight(self, key: Hashable, name: bytes) -> Iterator[tuple[Flight, Flight | CachedValue]]:
-        """A flight of this caller, and what it finds: a value, or the flight to wait for. That is
-        its own where it has to compute.
+        """Yield a new flight, and either the cached entry or the flight to wait for.
+
+        If the second item is the new flight, the caller must compute the value.
         """
-        mine = Flight()
-        nested_call_error = (
+        own_flight = Flight()
+        holds_lock = (
             self._cache._door.held_by_caller
-        )  # then a flight may wait for this thread
+            # A caller that holds the node's lock must not wait for another flight, which may need
+            # the
+            # lock. Neither may a recursive call wait for its own flight.
+        )
         try:
             try:
-                found = self._cache.take_off(key, name, mine)
+                found = self._cache.take_off(key, name, own_flight)
             except NodeClosed:
-                found = mine
-            if isinstance(found, Flight) and (nested_call_error or found.mark in _under_way.get()):
-                found = mine
-            yield mine, found
+                found = own_flight
+            if isinstance(found, Flight) and (
+                holds_lock or found.token in _enclosing_flights.get()
+            ):
+                found = own_flight
+            yield own_flight, found
         finally:
-            if not mine.done():
-                mine.set_exception(Abandoned())
+            if not own_flight.done():
+                own_flight.set_exception(Abandoned())
             with suppress(NodeClosed):
-                self._cache.land(key, name, mine, self._life)
+                self._cache.land(key, name, own_flight, self._ttl)
 
-    def invalidate(self, *args: Any, **named: Any) -> None:
-        """Let all members drop the result for these arguments."""
-        self._cache.invalidate_name(self.name_of(args, named))
+    def invalidate(self, *args: Any, **kwargs: Any) -> None:
+        """Invalidate the result for these arguments at all members."""
+        self._cache.invalidate_name(self.invalidation_name(args, kwargs))
 
 
 @contextmanager
-def settling(flight: Flight) -> Iterator[None]:
-    """Compute the value of a flight. An error goes to all that wait for it; but when this caller is
-    cancelled or interrupted, they go on without it.
+def computing(flight: Flight) -> Iterator[None]:
+    """Mark the block as the computation of `flight`, and pass any exception on to all waiters.
+
+    Cancellation and interrupts are not passed on; the waiters retry instead.
     """
-    token = _under_way.set((*_under_way.get(), flight.mark))
+    previous = _enclosing_flights.set((*_enclosing_flights.get(), flight.token))
     try:
         yield
-    except Exception as error:  # noqa: BLE001  # raised where the result is needed
+    except Exception as error:  # noqa: BLE001  # re-raised by result()
         flight.set_exception(error)
     finally:
-        _under_way.reset(token)
+        _enclosing_flights.reset(previous)
 
 
 async def result_of(flight: Future[Any]) -> Any:
-    """Wait for the result of another thread, under trio or asyncio."""
+    """Wait for a future that another thread completes, under either trio or asyncio."""
     if flight.done():
         return flight.result()
     if not trio.lowlevel.in_trio_run():
-        import asyncio  # takes a while, and programs that use it have it
+        # Importing asyncio is slow, and an application that gets here has already imported it.
+        import asyncio
 
         return await asyncio.wrap_future(flight)
     done, token = trio.Event(), trio.lowlevel.current_trio_token()
 
-    def tell(_: object) -> None:
+    def on_done(_: object) -> None:
         with suppress(trio.RunFinishedError):
             token.run_sync_soon(done.set)
 
-    flight.add_done_callback(tell)
+    flight.add_done_callback(on_done)
     await done.wait()
     return flight.result()

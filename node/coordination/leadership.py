@@ -1,7 +1,8 @@
-"""`node.leadership(name)`: one of the members that ask for it leads, and does what only one should.
+"""`node.leadership(name)`: leader election among the members that are candidates for `name`.
 
-It is advice, and no lock: see `gossip/coordination/elections.py` for when two can lead. A resource
-that remembers the greatest term can refuse the others.
+Leadership is advisory and is not a lock; `gossip/coordination/elections.py` explains when there can
+be two leaders. A resource can use the term as a fencing token, by rejecting any term lower than the
+highest that it has seen.
 """
 
 from __future__ import annotations
@@ -21,35 +22,44 @@ from coterie.node.node_lock import forked_error
 
 
 class Term(elections.Term):
-    """The time for which this member leads: `time` and `member`. Of two terms, the greater is the
-    later one, and as texts (`str`) they have the same order. No term is given twice.
+    """A period of leadership, identified by its `time` and its `member`.
+
+    Terms are unique. A later term compares greater, and so does its `str`.
     """
 
     def __init__(self, *_: object) -> None:
         self._lost = False
-        self._process = os.getpid()
+        self._pid = os.getpid()
 
     @property
     def lost(self) -> bool:
-        """Whether this member does not lead any more. `ForkedError` in a forked process, which does
-        not hear of that.
+        """Whether this member has stopped being the leader.
+
+        Raises `ForkedError` in a forked child, which would never be notified.
         """
-        if self._process != os.getpid():
+        if self._pid != os.getpid():
             raise forked_error()
         return self._lost
 
     def lose(self) -> None:
-        """This member does not lead any more."""
+        """Mark the term as over."""
         self._lost = True
 
     def check(self) -> None:
-        """`LeadershipLost` when this member does not lead any more."""
+        """Raise `LeadershipLost` if this member is no longer the leader."""
         if self.lost:
-            raise LeadershipLost(f"{self.member!r} does not lead any more", remedy="run again")
+            raise LeadershipLost(
+                f"{self.member!r} is no longer the leader", remedy="enter the election again"
+            )
 
 
 class Candidate:
-    """One wish of a member to lead, in the thread of its node."""
+    """A member's candidacy in an election. Use it only in the node's thread.
+
+    Args:
+        lost: Called if leadership is lost before `resign` is called.
+        changed: Called when this member is elected, and when the candidacy ends.
+    """
 
     def __init__(
         self,
@@ -60,23 +70,20 @@ class Candidate:
         lost: Callable[[], None] = lambda: None,
         changed: Callable[[], None] = lambda: None,
     ) -> None:
-        """`lost` is called when another member leads, before `resign` was called; `changed` when
-        this one begins to lead, and when that is over.
-        """
         self._runtime = runtime = runtime_of(node)
         expected = runtime.config.expected
         if majority and (expected is None or isinstance(expected, int)):
             raise ValueError(
-                "leadership in a majority needs the names of all members in the setting `expected`:"
-                " a number would count members that came since"
+                "majority leadership needs the names of all members in the setting `expected`:"
+                " a number would also count members that joined later"
             )
         if type(name) is not str:
-            raise TypeError(f"the name of a leadership is a text, not {type(name).__name__}")
+            raise TypeError(f"the election name must be a str, got {type(name).__name__}")
         self.majority = majority
         self.released = False
-        """Whether it was to `resign`."""
-        self._lost, self._changed = lost, changed
-        self._news = trio.Event()
+        """Whether `resign` has been called."""
+        self._on_lost, self._on_changed = lost, changed
+        self._updated = trio.Event()
         self._term: Term | None = None
         stand = runtime.active_peer().elections.stand
         self._candidacy: Candidacy = runtime.apply(
@@ -84,45 +91,48 @@ class Candidate:
         )
 
     async def elected(self) -> Term:
-        """The term, when this member leads. `NodeClosed` when its node leaves before."""
+        """Wait to be elected, and return the term. Raises `NodeClosed` if the node leaves first."""
         while True:
-            candidacy, news = self._candidacy, self._news
+            candidacy, updated = self._candidacy, self._updated
             if candidacy.over:
-                raise NodeClosed("the node leaves", remedy="another node")
+                raise NodeClosed("the node is leaving", remedy="use another node")
             if candidacy.term is not None:
                 self._term = Term(*candidacy.term)
                 return self._term
-            await news.wait()
+            await updated.wait()
 
     def resign(self) -> None:
-        """Let others lead, or wish for it no longer."""
+        """Step down as leader, or withdraw from the election."""
         self.released = True
-        self._lost = lambda: None
-        with suppress(NodeClosed):  # then others lead already
+        self._on_lost = lambda: None
+        # A node that has left has already given up its leadership.
+        with suppress(NodeClosed):
             self._runtime.apply(self._runtime.active_peer().elections.resign, self._candidacy)
 
     @property
     def term(self) -> elections.Term | None:
-        """The term, while this member leads."""
+        """The current term if this member is the leader, and otherwise None."""
         return self._candidacy.term if self._candidacy.leads else None
 
     @property
     def why(self) -> str:
-        """Why it is over; empty until then."""
+        """The reason why the candidacy ended, or an empty string until it has."""
         return self._candidacy.over
 
     def _notify(self) -> None:
-        soon = self._runtime.lock.call_soon  # another thread may have changed the member table
-        news, self._news = self._news, trio.Event()
-        soon(news.set)
-        soon(self._changed)
+        # This can run in any thread that changes the member table, so defer the callbacks to the
+        # node's thread.
+        call_soon = self._runtime.lock.call_soon
+        updated, self._updated = self._updated, trio.Event()
+        call_soon(updated.set)
+        call_soon(self._on_changed)
         if self._candidacy.over and self._term is not None:
             self._term.lose()
-            soon(lambda: self._lost())  # noqa: PLW0108  # `resign` may come before
+            call_soon(lambda: self._on_lost())  # noqa: PLW0108  # `resign` may replace it first
 
 
 def lost_error(name: str, why: str) -> LeadershipLost:
-    """The error that ends the block of a former leader."""
+    """Return the error that ends the block of a former leader."""
     remedy = "" if why == LEAVES else "enter it again"
     return LeadershipLost(f"the leadership {name!r} is lost", why=why, remedy=remedy)
 
@@ -131,7 +141,7 @@ def lost_error(name: str, why: str) -> LeadershipLost:
 async def leadership(
     node: HasRuntime[HandleRuntime], name: str, *, majority: bool
 ) -> AsyncIterator[Term]:
-    """Lead within the block, under trio."""
+    """Run the block as the leader, under trio."""
     term: Term | None = None
     with trio.CancelScope() as scope:
         candidate = Candidate(node, name, majority=majority, lost=scope.cancel)
@@ -140,5 +150,6 @@ async def leadership(
         finally:
             lost = term is not None and term.lost
             candidate.resign()
-    if lost:  # also when the block has ended all the same
+    # Raise even if the block finished before the cancellation arrived.
+    if lost:
         raise lost_error(name, candidate.why)

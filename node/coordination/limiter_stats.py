@@ -1,4 +1,6 @@
-"""What each member tells others of its limits, for the dashboard of an agent."""
+"""Usage statistics of a node's rate limiters, which the agent's dashboard collects from all
+members.
+"""
 
 from __future__ import annotations
 
@@ -7,40 +9,40 @@ from typing import Any
 from coterie.crdt.values import pack
 
 LIMITS = "coterie.limits"
-"""The topic of the query that asks members for the limits that they use."""
+"""The topic of the query that collects the statistics."""
 
-LIMITS_MAX = 256
-"""The most limits of a node whose use is counted. The one that was used longest ago is forgotten
-then."""
+MAX_TRACKED_LIMITERS = 256
+"""Maximum number of limiters with statistics. The least recently used limiter is evicted first."""
 
-ROOM = 700
-"""The most bytes of an answer to such a query."""
+MAX_RESPONSE_BYTES = 700
 
-NAME_SHOWN = 60
-"""The characters of a name in it."""
+MAX_NAME_LENGTH = 60
+"""Limiter names are truncated to this many characters in the response."""
 
 
 class LimiterStats:
-    """How often each limit of a node let something through, and refused it, since its start."""
+    """Counts the allowed and rejected hits of each of a node's limiters."""
 
     def __init__(self) -> None:
-        self._used: dict[tuple[str, int, float], list[int]] = {}
+        self._counts: dict[tuple[str, int, float], list[int]] = {}
 
-    def note(self, what: tuple[str, int, float], n: int, *, admitted: bool) -> None:
-        """A limit was asked."""
-        used = self._used.pop(what, None) or [0, 0]
-        used[not admitted] += n
-        self._used[what] = used
-        if len(self._used) > LIMITS_MAX:
-            self._used.pop(next(iter(self._used)), None)
+    def record(self, limiter: tuple[str, int, float], n: int, *, admitted: bool) -> None:
+        """Count `n` hits of `limiter`, which is identified by its name, rate and window."""
+        counts = self._counts.pop(limiter, None) or [0, 0]
+        counts[not admitted] += n
+        self._counts[limiter] = counts
+        if len(self._counts) > MAX_TRACKED_LIMITERS:
+            self._counts.pop(next(iter(self._counts)), None)
 
     def payload(self) -> list[Any]:
-        """The answer to a `LIMITS` query: those that were used last, as many as fit."""
-        rows, room = list[Any](), ROOM
-        for (name, rate, per), (admitted, refused) in reversed([*self._used.items()]):
-            row = [name[:NAME_SHOWN], rate, per, admitted, refused]
-            room -= len(pack(row))
-            if room < 0:
+        """Return the response to a `LIMITS` query: as many limiters as fit, most recently used
+        first.
+        """
+        rows, remaining_bytes = list[Any](), MAX_RESPONSE_BYTES
+        for (name, rate, per), (admitted, rejected) in reversed([*self._counts.items()]):
+            row = [name[:MAX_NAME_LENGTH], rate, per, admitted, rejected]
+            remaining_bytes -= len(pack(row))
+            if remaining_bytes < 0:
                 break
             rows.append(row)
         return rows

@@ -1,5 +1,5 @@
-"""`node.presence(topic)`: who is here. Entries belong to the member that added them, and vanish
-with it.
+"""`node.presence(topic)`: a set whose entries belong to the member that added them, and vanish with
+it.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from coterie.crdt.values import detached, element_to_key, key_to_element
 from coterie.gossip.coordination.presence import Presences
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.node_lock import reads, uninterrupted
-from coterie.node.subscriptions import Nothing, Reader, while_kept
+from coterie.node.subscriptions import Nothing, Reader, weak_callback
 
-TOPIC_MAX = 4096
-"""The most bytes of a topic."""
+MAX_TOPIC_BYTES = 4096
 
 
 def check_topic(topic: object) -> None:
-    """`TypeError` or `ValueError` unless this can be the topic of entries."""
+    """Raise `TypeError` or `ValueError` unless `topic` is a valid topic."""
     if type(topic) is not str:
-        raise TypeError(f"a topic is a text, not {type(topic).__name__}")
+        raise TypeError(f"a topic must be a str, got {type(topic).__name__}")
     if topic.startswith("\0"):
-        raise ValueError("topics that begin with a zero byte are the node's own")
-    if len(topic.encode()) > TOPIC_MAX:  # a lone surrogate is a ValueError
-        raise ValueError(f"a topic has at most {TOPIC_MAX} bytes")
+        raise ValueError("topics that begin with a zero byte are reserved for the node")
+    # For a lone surrogate, encode() raises UnicodeEncodeError, which is a ValueError.
+    if len(topic.encode()) > MAX_TOPIC_BYTES:
+        raise ValueError(f"a topic must have at most {MAX_TOPIC_BYTES} bytes")
 
 
 @dataclass(frozen=True, slots=True)
 class Arrived:
-    """An entry is present now."""
+    """An entry has become present."""
 
     topic: str
     entry: Any
@@ -41,7 +41,7 @@ class Arrived:
 
 @dataclass(frozen=True, slots=True)
 class Departed:
-    """An entry is not present any more, at no member."""
+    """An entry is no longer present at any member."""
 
     topic: str
     entry: Any
@@ -49,12 +49,12 @@ class Departed:
 
 @uninterrupted
 class Presence(Handle):
-    """The entries of one topic, on all running members: users who are online, jobs that are under
-    way, open connections.
+    """The entries of a topic across all live members, such as online users, running jobs or
+    connections.
 
-    An entry is there as long as the member that added it, and until it was removed as often as it
-    was added. Everything is read from local memory. A member that fails takes its entries along
-    with the verdict; those of one that is cut off are back when it is.
+    An entry is present while the member that added it is alive, until it has been removed as many
+    times as it was added. All reads are local. A member's entries disappear when it is declared
+    failed, and reappear if it was only partitioned and comes back.
     """
 
     def __init__(self, runtime: Callable[[], HandleRuntime], topic: str) -> None:
@@ -64,21 +64,32 @@ class Presence(Handle):
 
     @changes(answer=None)
     def add(self, entry: Any, data: Any = None) -> None:
-        """Add an entry of this member: whatever a set can hold, and plain data that goes with it.
-        `TypeError` or `ValueError` for what cannot be carried.
+        """Add `entry` on behalf of this member.
+
+        Args:
+            entry: Any value that a replicated set can hold.
+            data: Plain data to attach to the entry.
+
+        Raises:
+            TypeError: `entry` or `data` has an unsupported type.
+            ValueError: `entry` or `data` cannot be encoded or is too large.
         """
         self._peer().presences.add(self.topic, entry, data)
 
     @changes(answer=None)
     def remove(self, entry: Any, data: Any = None) -> None:
-        """Remove an entry once: one of this member, else one of another; with `data`, one that was
-        added with that. `KeyError` when it is not present.
+        """Remove a single occurrence of `entry`, preferring an occurrence that this member added.
+
+        If `data` is given, only an occurrence that was added with the same data is removed.
+
+        Raises:
+            KeyError: The entry is not present.
         """
         self._peer().presences.remove(self.topic, entry, data)
 
     @changes(answer=None)
     def discard(self, entry: Any, data: Any = None) -> None:
-        """The same, if it is present."""
+        """Remove a single occurrence of `entry` like `remove`, but do nothing if it is absent."""
         presences = self._peer().presences
         if presences.has(self.topic, entry):
             with suppress(KeyError):
@@ -96,7 +107,7 @@ class Presence(Handle):
         return len(self) > 0
 
     def __iter__(self) -> Iterator[Any]:
-        """The entries, each once, in the order of a set."""
+        """Iterate over the distinct entries, in the same order as a replicated set."""
         return iter(self._entries())
 
     @reads
@@ -105,13 +116,15 @@ class Presence(Handle):
 
     @reads
     def data(self, entry: Any) -> list[Any]:
-        """The data of an entry, once for each time that it was added; empty when it is absent."""
+        """Return the data of each occurrence of `entry`. The list is empty if the entry is
+        absent.
+        """
         held = self._peer().presences.held(self.topic, element_to_key(entry))
         return [detached(data) for _, _, _, data in held]
 
     @reads
     def by_member(self) -> dict[str, list[Any]]:
-        """The entries of each member that has any, as often as it added them."""
+        """Return the entries of each member that has any, including duplicates."""
         members: dict[str, list[Any]] = {}
         for _, member, entry, _ in self._peer().presences.held(self.topic):
             members.setdefault(member, []).append(entry)
@@ -119,8 +132,8 @@ class Presence(Handle):
 
     @reads
     def watch(self) -> PresenceReader:
-        """Iterate over arrivals and departures, beginning with the entries that are present, until
-        the node has left.
+        """Iterate over arrivals and departures, starting with the current entries, until the node
+        leaves.
         """
         reader = PresenceReader(self._peer().presences, self.topic)
         self._runtime().subscribe(reader)
@@ -131,20 +144,21 @@ class Presence(Handle):
 
 
 class PresenceReader(Reader[Arrived | Departed]):
-    """Iterates over the arrivals and departures of one topic, for one reader: first the entries
-    that are present. For a slow reader, one that came and went meanwhile did neither.
+    """A subscription to the arrivals and departures of a topic, starting with the current entries.
+
+    A slow subscriber does not see an entry that arrives and departs between two reads.
     """
 
     def __init__(self, presences: Presences, topic: str) -> None:
         super().__init__()
         self._presences = presences
         self._topic = topic
-        self._told: dict[bytes, None] = {}
+        self._reported: dict[bytes, None] = {}
         self._pending = {element_to_key(entry): None for entry in presences.entries(topic)}
         self.news.set()
-        presences.follow(topic, while_kept(self._notice, partial(presences.unfollow, topic)))
+        presences.follow(topic, weak_callback(self._on_change, partial(presences.unfollow, topic)))
 
-    def _notice(self, entry: bytes) -> None:
+    def _on_change(self, entry: bytes) -> None:
         self._pending[entry] = None
         self.news.set()
 
@@ -153,10 +167,10 @@ class PresenceReader(Reader[Arrived | Departed]):
             key = next(iter(self._pending))
             del self._pending[key]
             entry = key_to_element(key)
-            if self._presences.has(self._topic, entry) and key not in self._told:
-                self._told[key] = None
+            if self._presences.has(self._topic, entry) and key not in self._reported:
+                self._reported[key] = None
                 return Arrived(self._topic, entry)
-            if not self._presences.has(self._topic, entry) and key in self._told:
-                del self._told[key]
+            if not self._presences.has(self._topic, entry) and key in self._reported:
+                del self._reported[key]
                 return Departed(self._topic, entry)
-        return self._none_left()
+        return self._no_item()

@@ -1,4 +1,4 @@
-"""`node.limiter(name, rate=5, per=60.0)`: how often something may happen at all members."""
+"""Cluster-wide rate limiters with fixed windows: `node.limiter(name, rate=5, per=60.0)`."""
 
 from __future__ import annotations
 
@@ -16,129 +16,142 @@ from coterie.node.driver import clock
 from coterie.node.durations import NS
 from coterie.node.node_lock import reads, uninterrupted
 
-PER_MIN = 0.1
-"""The shortest window, in seconds: members hear of each other's counts in some hundredths."""
+MIN_WINDOW_SECONDS = 0.1
+"""The shortest window. Counts take a few tens of milliseconds to reach the other members."""
 
 PER_MAX = 5 * 366 * 24 * 3600
-"""The longest window, in seconds. Members keep a count for two windows, and ten years at most."""
+"""The longest window, in seconds. A count is retained for two windows, and for at most ten
+years.
+"""
 
 KEY_MAX = 64 * 1024
-"""The most bytes of a key. It is hashed, so a long one costs only that."""
+"""Maximum size of a key in bytes. Only its hash is stored, so a long key costs only the hashing."""
 
 RATE_MAX = 10**12
-"""The greatest rate; a greater one is no limit."""
+"""The maximum rate. Anything higher is effectively unlimited."""
 
 
-def check_times(n: object) -> None:
-    """`TypeError` or `ValueError` unless something can happen `n` times at once."""
+def check_count(n: object) -> None:
+    """Raise `TypeError` or `ValueError` unless `n` is a positive integer."""
     if type(n) is not int:
-        raise TypeError(f"n is how often, a whole number, not {n!r}")
+        raise TypeError(f"n must be an integer, got {n!r}")
     if n < 1:
-        raise ValueError(f"n is how often, from 1, not {n}")
+        raise ValueError(f"n must be at least 1, got {n}")
 
 
 @uninterrupted
-class Limit(Handle):
-    """What both kinds of limits have: the windows of one name, for each key."""
+class LimiterBase(Handle):
+    """The arguments, key hashing and window arithmetic common to both kinds of limiter."""
 
     def __init__(
         self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float
     ) -> None:
         if type(name) is not str:
-            raise TypeError(f"the name of a limiter is a text, not {type(name).__name__}")
+            raise TypeError(f"the name of a limiter must be a str, got {type(name).__name__}")
         if type(rate) is not int:
-            raise TypeError(f"rate is how often, a whole number, not {rate!r}")
+            raise TypeError(f"rate must be an integer, got {rate!r}")
         if not 1 <= rate <= RATE_MAX:
-            raise ValueError(f"rate is from 1 to {RATE_MAX}, not {rate}")
+            raise ValueError(f"rate must be from 1 to {RATE_MAX}, got {rate}")
         if type(per) not in (int, float):
-            raise TypeError(f"per is a number of seconds, not {per!r}")
-        if not PER_MIN <= per <= PER_MAX:  # so NaN is refused too
-            raise ValueError(f"per is from {PER_MIN} to {PER_MAX} seconds, not {per}")
+            raise TypeError(f"per must be a number of seconds, got {per!r}")
+        # This form of the comparison also rejects NaN.
+        if not MIN_WINDOW_SECONDS <= per <= PER_MAX:
+            raise ValueError(
+                f"per must be from {MIN_WINDOW_SECONDS} to {PER_MAX} seconds, got {per}"
+            )
         super().__init__(runtime)
         self._rate = rate
-        self._what = name, rate, per
-        self._length = round(per * NS)
-        self._hash = blake2b(pack([name, self._length]), digest_size=KEY_BYTES)
-        self._text = f"{name!r}: {rate} in {per} s"
+        self._stats_key = name, rate, per
+        self._window_ns = round(per * NS)
+        self._hash = blake2b(pack([name, self._window_ns]), digest_size=KEY_BYTES)
+        self._description = f"{name!r}: {rate} in {per} s"
 
-    def _note(self, n: int, *, admitted: bool) -> None:
-        """Count what this limit has said."""
-        self._runtime().limiter_stats.note(self._what, n, admitted=admitted)
+    def _record(self, n: int, *, admitted: bool) -> None:
+        self._runtime().limiter_stats.record(self._stats_key, n, admitted=admitted)
 
-    def _key(self, key: Any) -> bytes:
-        """The hash under which a key is counted."""
+    def _hash_key(self, key: Any) -> bytes:
+        """Return the hash under which the hits for `key` are counted."""
         hashed = self._hash.copy()
         try:
             hashed.update(element_to_key(key, KEY_MAX))
-        except UnicodeEncodeError:  # half a character: clients choose such keys
-            hashed.update(b"\xc1" + ascii(key).encode())  # no other encoding begins like this
+        # Keys come from clients and may contain lone surrogates.
+        except UnicodeEncodeError:
+            # MessagePack never uses the byte 0xC1, so this cannot collide with a valid key.
+            hashed.update(b"\xc1" + ascii(key).encode())
         return hashed.digest()
 
     @reads
-    def reset_at(self, key: Any = "") -> float:  # noqa: ARG002  # windows end for all keys at once
-        """When the next window begins, as `time.time()` tells it."""
+    def reset_at(self, key: Any = "") -> float:  # noqa: ARG002  # all keys share the windows
+        """Return the start of the next window, on the scale of `time.time()`."""
         now = self._peer().store.clock.wall()
-        return (now // self._length + 1) * self._length / NS
+        return (now // self._window_ns + 1) * self._window_ns / NS
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._text}>"
+        return f"<{type(self).__name__} {self._description}>"
 
 
 @uninterrupted
-class Limiter(Limit):
-    """Limits how often something happens at all members together, for each key: requests by the
-    address of the client, logins by the user.
+class Limiter(LimiterBase):
+    """An approximate rate limiter, shared by all members and counted per key.
 
-    Windows are parts of the wall clock: with `per=60.0`, one begins with each minute. A key is
-    whatever a set can hold, of up to 64 KiB. Limiters of the same name and `per` share their
-    counts.
+    Typical keys are a client's address for requests, or a user name for logins. A key is any value
+    that a replicated set can hold, up to 64 KiB.
+
+    Windows are aligned to the wall clock: with `per=60.0`, a new window starts every minute.
+    Limiters with the same name and `per` share their counts.
     """
 
-    def _has_room(self, key: Any = "", n: int = 1) -> bool:
-        return self._count_meanwhile(key, n) <= self._rate
+    # The `_predict` methods supply the result of a call that a signal handler makes while the
+    # node is locked, and that therefore has to be deferred.
 
-    @changes(answer=_has_room)
+    def _predict_hit(self, key: Any = "", n: int = 1) -> bool:
+        return self._predict_count(key, n) <= self._rate
+
+    @changes(answer=_predict_hit)
     def hit(self, key: Any = "", n: int = 1) -> bool:
-        """Whether this may happen now, `n` times; then it is counted. False, and nothing is
-        counted, when the window of this key has no room for that.
+        """Try to consume `n` units of the quota for `key`.
+
+        Returns:
+            True if the hits were counted, or False if they would exceed the rate in the current
+            window. Rejected hits are not counted.
         """
         if type(n) is not int or n < 1:
-            check_times(n)
+            check_count(n)
         add = self._peer().counts.add
-        admitted = add(self._key(key), self._length, n, self._rate) is not None
-        self._note(n, admitted=admitted)
+        admitted = add(self._hash_key(key), self._window_ns, n, self._rate) is not None
+        self._record(n, admitted=admitted)
         return admitted
 
-    def _count_meanwhile(self, key: Any = "", n: int = 1) -> int:
-        return self._peer().counts.counted(self._key(key), self._length)[0] + n
+    def _predict_count(self, key: Any = "", n: int = 1) -> int:
+        return self._peer().counts.counted(self._hash_key(key), self._window_ns)[0] + n
 
-    @changes(answer=_count_meanwhile)
+    @changes(answer=_predict_count)
     def count(self, key: Any = "", n: int = 1) -> int:
-        """Count `n` uses without a limit, and return how many there are in this window."""
-        check_times(n)
-        counted = self._peer().counts.add(self._key(key), self._length, n)
-        assert counted is not None, "there is no limit"
-        self._note(n, admitted=True)
+        """Count `n` hits regardless of the rate, and return the total for the current window."""
+        check_count(n)
+        counted = self._peer().counts.add(self._hash_key(key), self._window_ns, n)
+        assert counted is not None, "an unlimited add cannot be rejected"
+        self._record(n, admitted=True)
         return counted
 
     @reads
     def counted(self, key: Any = "") -> tuple[int, int]:
-        """How many uses are counted in this window, and how many were in the one before."""
-        return self._peer().counts.counted(self._key(key), self._length)
+        """Return the number of hits for `key` in the current window and in the previous window."""
+        return self._peer().counts.counted(self._hash_key(key), self._window_ns)
 
     def remaining(self, key: Any = "") -> int:
-        """How often this may still happen in this window."""
+        """Return how many more hits `key` is allowed in the current window."""
         return max(0, self._rate - self.counted(key)[0])
 
     @changes(answer=None)
     def reset(self, key: Any = "") -> None:
-        """Begin the count of a key anew, as after a login that succeeded."""
-        self._peer().counts.reset(self._key(key), self._length)
+        """Reset the count for `key`, for example after a successful login."""
+        self._peer().counts.reset(self._hash_key(key), self._window_ns)
 
 
 @uninterrupted
-class ExactShare(Limit):
-    """What all kinds of nodes share of an exact limiter: the part that does not wait."""
+class ExactLimiterBase(LimiterBase):
+    """The parts of an exact limiter that all three node classes share."""
 
     def __init__(
         self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float
@@ -147,52 +160,56 @@ class ExactShare(Limit):
         if expected is None or isinstance(expected, int):
             raise ValueError(
                 "an exact limit needs the names of all members in the setting `expected`: each has"
-                " a part of it, and a majority passes on the parts of those that have failed"
+                " a share of the quota, and a majority reassigns the shares of failed members"
             )
         super().__init__(runtime, name, rate, per)
 
     @changes(answer=REFUSED)
-    def _take(self, key: Any, n: int) -> bool | None:
-        """Use this member's own share; None when others have to be asked."""
-        check_times(n)
-        taken = self._peer().shares.take(self._key(key), self._length, self._rate, n)
-        if taken is not None:
-            self._note(n, admitted=taken)
-        return taken
+    def _take_local(self, key: Any, n: int) -> bool | None:
+        """Try to use this member's own share. Returns None if quota must be borrowed."""
+        check_count(n)
+        admitted = self._peer().shares.take(self._hash_key(key), self._window_ns, self._rate, n)
+        if admitted is not None:
+            self._record(n, admitted=admitted)
+        return admitted
 
-    async def _ask(self, key: Any, n: int, timeout: float) -> bool:
-        """Use the shares of others, too, in the node's thread."""
+    async def _borrow(self, key: Any, n: int, timeout: float) -> bool:
+        """Try to borrow quota from other members. This must run in the node's thread."""
         runtime, decided = self._runtime(), trio.Event()
         shares = self._peer().shares
-        key = self._key(key)
-        hit = runtime.apply(shares.hit, key, self._length, self._rate, n, clock(), decided.set)
+        key = self._hash_key(key)
+        hit = runtime.apply(shares.hit, key, self._window_ns, self._rate, n, clock(), decided.set)
         try:
             with trio.move_on_after(timeout):
                 await decided.wait()
         finally:
             shares.give_up(hit)
-        self._note(n, admitted=hit.admitted is True)
+        self._record(n, admitted=hit.admitted is True)
         return hit.admitted is True
 
     @reads
     def remaining(self, key: Any = "") -> int:
-        """What is left of this member's own share: others may have more."""
-        return self._peer().shares.left(self._key(key), self._length, self._rate)
+        """Return what is left of this member's own share. Other members may have more."""
+        return self._peer().shares.left(self._hash_key(key), self._window_ns, self._rate)
 
 
 @uninterrupted
-class ExactLimiter(ExactShare):
-    """Limits how often something happens, and never lets more through: in no partition, and
-    whatever crashes. Each member has a share, and asks others when that is used up.
+class ExactLimiter(ExactLimiterBase):
+    """A rate limiter that never exceeds its rate, even during partitions and crashes.
+
+    Each member has a share of the quota, and borrows from other members when its share runs out.
     """
 
     async def hit(self, key: Any = "", n: int = 1, *, timeout: float = 1.0) -> bool:
-        """Whether this may happen now, `n` times. False when no member that answers within
-        `timeout` seconds has anything left.
+        """Try to consume `n` units of the quota for `key`.
+
+        Returns:
+            True if the hits are allowed, or False if no member that responded within `timeout`
+            seconds had enough quota left.
         """
-        taken = self._take(key, n)
+        admitted = self._take_local(key, n)
         await trio.lowlevel.checkpoint_if_cancelled()
-        if taken is None:
-            return await self._ask(key, n, timeout)
+        if admitted is None:
+            return await self._borrow(key, n, timeout)
         await trio.lowlevel.cancel_shielded_checkpoint()
-        return taken
+        return admitted

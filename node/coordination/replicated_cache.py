@@ -1,9 +1,11 @@
-"""The values of a cache, which all members of a cluster hold.
+"""A cache that is fully replicated to all members. The cache adapters are built on it.
 
-They are entries of a replicated map under text keys, so the later write wins. A value is `bytes`,
-of which only their writers know what they are, or a whole number. Numbers can also be added to:
-each process counts what it has added to a value under its own name, so no addition is lost when
-several members add at the same time.
+The values are entries of a last-writer-wins map with string keys. A value is either opaque `bytes`
+or an integer. Integers also support increments: each process records its own total in a second map,
+under its own id, so concurrent increments are never lost.
+
+An integer is stored as `[base, token]`. The token is the key prefix of its increments, so
+overwriting the integer with a new token also discards them.
 """
 
 from __future__ import annotations
@@ -21,22 +23,21 @@ from coterie.crdt.expiry import TTL_MAX
 from coterie.node.durations import NS
 
 MISSING: Final = object()
-"""Stands for the value of a key that has none."""
+"""The sentinel for a missing key."""
 
-VALUES_MAX = 10_000
-"""The most values of a cache, unless it is told another number."""
+DEFAULT_MAX_ENTRIES = 10_000
 
-TTL_SECONDS_MIN = 0.1
-"""The least seconds that a value lives: ends are kept in tenths of a second."""
+MIN_TTL_SECONDS = 0.1
+"""The shortest TTL. Expiry times are stored in tenths of a second."""
 
 
 class _Process:
-    """What processes that were forked must not share."""
+    """Per-process state, which is replaced after a fork."""
 
     lock = RLock()
-    """Held for each write, so that threads do not change a value at the same time."""
+    """Held during each write, so that read-modify-write operations are atomic across threads."""
     name = token_bytes(8)
-    """The name under which this process adds to numbers."""
+    """The random id under which this process records its increments."""
 
 
 def _after_fork() -> None:
@@ -47,14 +48,15 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 class ReplicatedCache:
-    """The values of one cache at a node of any kind."""
+    """A named replicated cache, on a node of any of the three classes.
+
+    When the cache has `size` entries, the next insertion evicts the least recently written `1 /
+    cull` of them, or all of them if `cull` is 0.
+    """
 
     def __init__(
-        self, node: Callable[[], Any], name: str, size: int = VALUES_MAX, cull: int = 3
+        self, node: Callable[[], Any], name: str, size: int = DEFAULT_MAX_ENTRIES, cull: int = 3
     ) -> None:
-        """When there are `size` values, the next one takes the place of a part of them, those that
-        were written longest ago: one of `cull`, or all where that is 0.
-        """
         self._node = node
         self._name = name
         self._size = size
@@ -66,145 +68,152 @@ class ReplicatedCache:
         return values
 
     @property
-    def _added(self) -> LWWMap:
-        """What processes have added to numbers: the keys begin with the mark of the number."""
-        added: LWWMap = self._node().map(f"{self._name} (added)")
-        return added
+    def _increments(self) -> LWWMap:
+        """Each process's total increment of each integer, keyed by token and process id."""
+        increments: LWWMap = self._node().map(f"{self._name} (added)")
+        return increments
 
     # Reading.
 
     def get(self, key: str) -> Any:
-        """The value of a key, None where it has none. Others may have written any plain data."""
-        held: Any = self._values.get(key)
-        if _is_number(held):
-            return held[0] + sum(added for _, added in self._added.prefix(held[1]))
-        return held
+        """Return the value of `key`, or None. Other writers may have stored any plain data."""
+        stored: Any = self._values.get(key)
+        if _is_number(stored):
+            return stored[0] + sum(amount for _, amount in self._increments.prefix(stored[1]))
+        return stored
 
     def has(self, key: str) -> bool:
-        """Whether a key has a value."""
+        """Return whether `key` exists."""
         return key in self._values
 
     # Writing.
 
     def put(self, key: str, value: bytes | int, ttl: float | None) -> None:
-        """Set the value of a key, for that many seconds; none if that is not more than 0."""
+        """Set `key` for `ttl` seconds, or with no expiry if `ttl` is None. A TTL of 0 or less
+        deletes it.
+        """
         with _Process.lock:
             if ttl is not None and ttl <= 0:
                 self.delete(key)
                 return
             values = self._values
-            held = values.get(key, MISSING)
-            if held is MISSING and len(values) >= self._size:
-                self._make_room(values)
-            values.put(key, _stored(value), ttl=_limited(ttl))
-            self._forget_added(held)
+            stored = values.get(key, MISSING)
+            if stored is MISSING and len(values) >= self._size:
+                self._evict(values)
+            values.put(key, _encode(value), ttl=_clamp_ttl(ttl))
+            self._delete_increments(stored)
 
     def add(self, key: str, value: bytes | int, ttl: float | None) -> bool:
-        """Set the value of a key that has none; whether it had none."""
+        """Set `key` only if it does not exist, and return whether it was set."""
         with _Process.lock:
             if self.has(key):
                 return False
             self.put(key, value, ttl)
             return True
 
-    def replace(self, key: str, former: Any, value: bytes | int) -> bool:
-        """Set the value of a key that has this `former` one, and ends when that would have; whether
-        it had that.
+    def replace(self, key: str, expected: Any, value: bytes | int) -> bool:
+        """Set `key` only if its value is `expected`, preserving its expiry. Returns whether it was
+        set.
         """
         with _Process.lock:
-            if self.get(key) != former:
+            if self.get(key) != expected:
                 return False
             values = self._values
-            held = values.get(key, MISSING)
-            values.put(key, _stored(value), ttl=self._ttl(key))
-            self._forget_added(held)
+            stored = values.get(key, MISSING)
+            values.put(key, _encode(value), ttl=self._ttl(key))
+            self._delete_increments(stored)
             return True
 
     def touch(self, key: str, ttl: float | None) -> bool:
-        """Let a value live for that many seconds from now; False when there is none."""
+        """Make `key` expire `ttl` seconds from now. Returns False if it does not exist."""
         with _Process.lock:
-            held = self._values.get(key, MISSING)
-            if held is MISSING:
+            stored = self._values.get(key, MISSING)
+            if stored is MISSING:
                 return False
             if ttl is not None and ttl <= 0:
                 return self.delete(key)
-            if _is_number(held):
-                for mine, added in self._added.prefix(held[1]):
-                    self._added.put(mine, added, ttl=_limited(ttl))
-            self._values.put(key, held, ttl=_limited(ttl))
+            if _is_number(stored):
+                for increment_key, amount in self._increments.prefix(stored[1]):
+                    self._increments.put(increment_key, amount, ttl=_clamp_ttl(ttl))
+            self._values.put(key, stored, ttl=_clamp_ttl(ttl))
             return True
 
     def begin(self, key: str, by: int, ttl: float | None) -> bool:
-        """Begin a number with 0, and add to it; False when the key has a value. When processes
-        begin a number at the same time, nothing is lost.
+        """Create the integer `key` as 0, and increment it by `by`. Returns False if the key exists.
+
+        No increment is lost if several processes create the same key concurrently.
         """
         with _Process.lock:
             if self.has(key):
                 return False
-            mark = blake2b(
-                key.encode(), digest_size=8, person=b"begun"
-            ).digest()  # at each the same
-            self._values.put(key, [0, mark], ttl=_limited(ttl))
-            self._added.put(mark + _Process.name, by, ttl=_limited(ttl))
+            # Derive the token from the key, so that concurrent creators agree on it.
+            token = blake2b(key.encode(), digest_size=8, person=b"begun").digest()
+            self._values.put(key, [0, token], ttl=_clamp_ttl(ttl))
+            self._increments.put(token + _Process.name, by, ttl=_clamp_ttl(ttl))
             return True
 
     def increase(self, key: str, by: int) -> int | None:
-        """Add to a number, and return the sum; the number ends when it would have. None when the
-        key has no number.
+        """Increment the integer `key` by `by`, preserving its expiry, and return the new value.
+
+        Returns None if `key` does not hold an integer.
         """
         with _Process.lock:
-            held: Any = self._values.get(key)
-            if not _is_number(held):
+            stored: Any = self._values.get(key)
+            if not _is_number(stored):
                 return None
-            added, mine = self._added, held[1] + _Process.name
-            added.put(mine, added.get(mine, 0) + by, ttl=self._ttl(key))
+            increments, increment_key = self._increments, stored[1] + _Process.name
+            increments.put(increment_key, increments.get(increment_key, 0) + by, ttl=self._ttl(key))
             total: int = self.get(key)
             return total
 
     def delete(self, key: str) -> bool:
-        """Delete the value of a key; whether it had one."""
+        """Delete `key`, and return whether it existed."""
         with _Process.lock:
-            held = self._values.get(key, MISSING)
-            if held is not MISSING:
+            stored = self._values.get(key, MISSING)
+            if stored is not MISSING:
                 self._values.delete(key)
-                self._forget_added(held)
-            return held is not MISSING
+                self._delete_increments(stored)
+            return stored is not MISSING
 
     def clear(self) -> None:
-        """Delete all values that are known here."""
+        """Delete all entries that this member has seen."""
         with _Process.lock:
             for values in (self._name, f"{self._name} (added)"):
                 with suppress(KeyError):
                     self._node().drop(values)
 
-    def _make_room(self, values: LWWMap) -> None:
+    def _evict(self, values: LWWMap) -> None:
         if self._cull == 0:
             self.clear()
         else:
             for key in values.oldest(max(1, len(values) // self._cull)):
                 self.delete(str(key))
 
-    def _forget_added(self, held: Any) -> None:
-        """What was added to a number that has been replaced."""
-        if _is_number(held):
-            for mine, _ in list(self._added.prefix(held[1])):
-                del self._added[mine]
+    def _delete_increments(self, stored: Any) -> None:
+        """Delete the increments of an integer that has been replaced or deleted."""
+        if _is_number(stored):
+            for increment_key, _ in list(self._increments.prefix(stored[1])):
+                del self._increments[increment_key]
 
     def _ttl(self, key: str) -> float | None:
-        """The seconds that the value of a key has left."""
+        """Return the remaining lifetime of `key` in seconds, or None if it does not expire."""
         values = self._values
-        end = values.ends_at(key)
-        return None if end is None else max(TTL_SECONDS_MIN, end - values.clock.time() / NS)
+        expires_at = values.ends_at(key)
+        return (
+            None
+            if expires_at is None
+            else max(MIN_TTL_SECONDS, expires_at - values.clock.time() / NS)
+        )
 
 
-def _stored(value: bytes | int) -> Any:
-    """What is kept of a value: a number has a mark of its own."""
+def _encode(value: bytes | int) -> Any:
+    """Return the stored form of `value`. An integer gets a new random token."""
     return value if type(value) is bytes else [value, token_bytes(8)]
 
 
-def _is_number(held: Any) -> bool:
-    return type(held) is list and [*map(type, held)] == [int, bytes]
+def _is_number(stored: Any) -> bool:
+    return type(stored) is list and [*map(type, stored)] == [int, bytes]
 
 
-def _limited(ttl: float | None) -> float | None:
+def _clamp_ttl(ttl: float | None) -> float | None:
     return None if ttl is None else min(ttl, TTL_MAX)

@@ -1,4 +1,6 @@
-"""`node.sharded(name)`: a map of which a few members hold each entry. All read and write it."""
+"""`node.sharded(name)`: a map that all members can use, but whose entries are each stored on only a
+few.
+"""
 
 from __future__ import annotations
 
@@ -25,53 +27,64 @@ from coterie.node.subscriptions import YET
 T = TypeVar("T")
 
 TIMEOUT = 5.0
-"""Seconds in which other members have to answer."""
+"""The default time for the replicas to respond, in seconds."""
 
 PAGES = [range(first, first + 32) for first in range(0, SHARDS, 32)]
-"""The shards whose entries are read at once."""
+"""The groups of shards that are read together when a map is listed."""
 
 HASH_BYTES = 8
 
-ENCODED_MAX = MAX_KEY_BYTES - HASH_BYTES - 1
-"""The most bytes of an encoded key: the hash of the map's name comes before it."""
+MAX_ENCODED_KEY_BYTES = MAX_KEY_BYTES - HASH_BYTES - 1
+"""Maximum size of an encoded key, which leaves space for the hash of the map's name before it."""
 
 Key = str | bytes
-Place = tuple[int, bytes]
+Location = tuple[int, bytes]
 
 
 @uninterrupted
 class ShardedMap(Handle):
-    """The entries of one name: plain data under text or bytes, as in `node.map`."""
+    """A sharded map of plain data. As in `node.map`, keys are strings or bytes."""
 
     def __init__(self, runtime: Callable[[], HandleRuntime], name: str) -> None:
         super().__init__(runtime)
         if type(name) is not str:
-            raise TypeError(f"a name is a str, not {type(name).__name__}; try: str(name)")
-        encode_key(name)  # `ValueError` for one that `node.map` refuses too
+            raise TypeError(f"the name must be a str, got {type(name).__name__}; try: str(name)")
+        # Raise `ValueError` for a name that `node.map` would also reject.
+        encode_key(name)
         self.name = name
-        self._beginning = blake2b(name.encode(), digest_size=HASH_BYTES).digest()
+        self._name_hash = blake2b(name.encode(), digest_size=HASH_BYTES).digest()
 
-    def _place(self, key: Key) -> Place:
-        """The shard of a key, and what it is called there."""
+    def _locate(self, key: Key) -> Location:
+        """Return the shard of `key`, and its full key within that shard."""
         encoded = encode_key(key)
-        if len(encoded) > ENCODED_MAX:
+        if len(encoded) > MAX_ENCODED_KEY_BYTES:
             size = len(encoded) - 1
-            raise ValueError(f"a key of {size} bytes is longer than {ENCODED_MAX - 1} here")
-        full = encode_key(self._beginning + encoded)
+            raise ValueError(f"a key of {size} bytes is longer than {MAX_ENCODED_KEY_BYTES - 1}")
+        full = encode_key(self._name_hash + encoded)
         return shard_of(full), full
 
     async def put(self, key: Key, value: Any, ttl: float | None = None) -> None:
-        """Set one entry; with `ttl`, for that many seconds. It returns when as many members have it
-        as the setting `copies` says, or all, if fewer run; those with a `data_dir` on their disks.
+        """Set an entry, optionally with a lifetime of `ttl` seconds.
+
+        The call returns once `copies` members have the entry, or all live members if there are
+        fewer. Members with a `data_dir` have then saved it to disk.
+
+        Raises:
+            CopiesUnreachable: Too few members acknowledged the write in time.
+            StoreFull: A member that stores the entry has reached its size limit.
         """
         await self.write(key, value, ttl, TIMEOUT)
 
     async def delete(self, key: Key) -> None:
-        """Delete one entry, also where there is none."""
+        """Delete an entry, if it exists."""
         await self.remove(key, TIMEOUT)
 
     async def get(self, key: Key, default: Any = None) -> Any:
-        """The value of a key. `CopiesUnreachable` when no member that would know it answers."""
+        """Return the value of `key`, or `default` if it does not exist.
+
+        Raises:
+            CopiesUnreachable: No member with a complete replica responded.
+        """
         found = self.here(key)
         if found is YET:
             return (await self.fetch([key], TIMEOUT)).get(key, default)
@@ -79,50 +92,54 @@ class ShardedMap(Handle):
         return default if found is DELETED else found
 
     async def get_many(self, keys: Iterable[Key]) -> dict[Key, Any]:
-        """The values of those keys that have one."""
+        """Return the values of `keys`, omitting the keys that do not exist."""
         return await self.fetch([*keys], TIMEOUT)
 
     async def items(self) -> AsyncIterator[tuple[Key, Any]]:
-        """Iterate over all entries, in no order. What is written meanwhile may be among them."""
+        """Iterate over all entries, in no particular order. Concurrent writes may be included."""
         for page in PAGES:
             for _, key, value in await self.listed(page, TIMEOUT):
                 yield key, value
 
     @reads
     def holders(self, key: Key) -> list[str]:
-        """The names of the members with a whole copy of an entry, the first one asked in front."""
-        peer, (shard, _) = self._peer(), self._place(key)
+        """Return the members that have a complete replica of `key`, starting with the first to be
+        read.
+        """
+        peer, (shard, _) = self._peer(), self._locate(key)
         peer.shards.placement.refresh()
         names = peer.shards.placement.whole_at(shard)
         return sorted(names, key=lambda name: name != peer.name)
 
     @reads
     def here(self, key: Key) -> Any:
-        """The value by the copy of this member; `DELETED` where it has none, and `YET` if others
-        have to be asked.
+        """Look up `key` in the local replica. For internal use.
+
+        Returns the value, `DELETED` if the key does not exist, or `YET` if a remote read is needed.
         """
-        found = self._peer().sharded.here(*self._place(key))
+        found = self._peer().sharded.here(*self._locate(key))
         return YET if found is None else detached(found)
 
-    # With a limit on the seconds in which others have to answer.
+    # Variants with an explicit timeout, for the threaded nodes and the agent.
 
     async def write(self, key: Key, value: Any, ttl: float | None, timeout: float) -> None:
-        """Set an entry."""
+        """Set an entry like `put`, with a timeout in seconds. For internal use."""
         await self._write(key, normalise(value), ttl, timeout)
 
     async def remove(self, key: Key, timeout: float) -> None:
-        """Delete an entry."""
+        """Delete an entry like `delete`, with a timeout in seconds. For internal use."""
         await self._write(key, DELETED, None, timeout)
 
     async def _write(self, key: Key, value: Any, ttl: float | None, timeout: float) -> None:
         check_timeout(timeout)
-        peer, (shard, full) = self._peer(), self._place(key)
+        peer, (shard, full) = self._peer(), self._locate(key)
         if (limits := peer.store.limits) is not None and value is not DELETED:
-            replace(limits, full=str).check({}, [(full, value, 0)])  # who holds it may be full
+            # Check only the sizes of the key and the value. The replicas check their own capacity.
+            replace(limits, full=str).check({}, [(full, value, 0)])
         end = 0 if ttl is None else end_of(ttl, peer.store.clock)
-        error = await self._wait(
-            lambda sharded, now, done: sharded.put(
-                shard, full, value, end, now + round(timeout * NS), now, done
+        error = await self._request(
+            lambda sharded, now, on_done: sharded.put(
+                shard, full, value, end, now + round(timeout * NS), now, on_done
             )
         )
         if isinstance(error, Refused):
@@ -133,57 +150,67 @@ class ShardedMap(Handle):
     async def fetch(
         self, keys: Sequence[Key], timeout: float, ends: dict[Key, float] | None = None
     ) -> dict[Key, Any]:
-        """The values of those keys that have one, and in `ends` the seconds that some have left."""
+        """Read `keys` like `get_many`, with a timeout in seconds. For internal use.
+
+        If `ends` is given, it receives the remaining lifetime in seconds of each entry that has a
+        TTL.
+        """
         check_timeout(timeout)
-        places = {self._place(key): key for key in keys}
+        locations = {self._locate(key): key for key in keys}
         peer = self._peer()
-        found: dict[Place, Found] = await self._wait(
-            lambda sharded, now, done: sharded.get([*places], now + round(timeout * NS), now, done)
+        found: dict[Location, Found] = await self._request(
+            lambda sharded, now, on_done: sharded.get(
+                [*locations], now + round(timeout * NS), now, on_done
+            )
         )
         values = dict[Key, Any]()
-        for place, key in places.items():
-            one = found.get(place)
-            if one is None or (one.value is None and one.kind < ABSENT_OR_FOUND):
+        for location, key in locations.items():
+            result = found.get(location)
+            if result is None or (result.value is None and result.kind < ABSENT_OR_FOUND):
                 raise unreachable(repr(key))
-            if one.value is not None:
-                values[key] = unpack(one.value)
-                if ends is not None and one.end:
-                    ends[key] = max(0.1, one.end / 10 - peer.store.clock.time() / NS)
+            if result.value is not None:
+                values[key] = unpack(result.value)
+                if ends is not None and result.end:
+                    ends[key] = max(0.1, result.end / 10 - peer.store.clock.time() / NS)
         return values
 
-    async def listed(self, shards: Sequence[int], timeout: float) -> list[tuple[Place, Key, Any]]:
-        """The entries in these shards, in their order, each with its place."""
+    async def listed(
+        self, shards: Sequence[int], timeout: float
+    ) -> list[tuple[Location, Key, Any]]:
+        """Return the location, key and value of each entry in `shards`, in order. For internal
+        use.
+        """
         check_timeout(timeout)
-        beginning = encode_key(self._beginning)
-        found = await self._wait(
-            lambda sharded, now, done: sharded.entries_in(
-                shards, beginning, now + round(timeout * NS), now, done
+        prefix = encode_key(self._name_hash)
+        found = await self._request(
+            lambda sharded, now, on_done: sharded.entries_in(
+                shards, prefix, now + round(timeout * NS), now, on_done
             )
         )
         if len(found) < len(shards):
             raise unreachable(f"a part of {self.name!r}")
         return [
-            ((shard, key), decode_key(key[len(beginning) :]), unpack(value))
+            ((shard, key), decode_key(key[len(prefix) :]), unpack(value))
             for (shard, _), listed in sorted(found.items())
             for key, value in listed.entries
         ]
 
-    async def _wait(
-        self, begin: Callable[[Requests, int, Callable[[Any, int], None]], None]
+    async def _request(
+        self, send: Callable[[Requests, int, Callable[[Any, int], None]], None]
     ) -> Any:
-        """What `begin` has done when its last argument is called."""
-        outcome, over = list[Any](), trio.Event()
+        """Start a request with `send`, and return the result that it passes to its callback."""
+        outcome, completed = list[Any](), trio.Event()
 
-        def done(result: Any, _: int) -> None:
+        def on_done(result: Any, _: int) -> None:
             outcome.append(result)
-            over.set()
+            completed.set()
 
         use = self._peer().use_shards
-        self._runtime().apply(use, lambda sharded, now: begin(sharded, now, done), clock())
-        await over.wait()
+        self._runtime().apply(use, lambda sharded, now: send(sharded, now, on_done), clock())
+        await completed.wait()
         return outcome[0]
 
 
 def unreachable(what: str) -> CopiesUnreachable:
-    """The error for what no member that would know it has answered."""
-    return CopiesUnreachable(f"no member with a whole copy answers: {what} is out of reach")
+    """Return the error for a read to which no complete replica responded."""
+    return CopiesUnreachable(f"cannot read {what}: no member with a complete replica responded")

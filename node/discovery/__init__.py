@@ -1,1 +1,1 @@
-"""Services, their checks, and the ways to find them."""
+"""Service discovery: the registry, health checks and client-side load balancing."""

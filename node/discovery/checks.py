@@ -1,12 +1,13 @@
-"""Runs the checks of this node's machine and of the instances that were registered here, and notes
-their states. To what is here, the machine is one more instance, with the id `MACHINE`.
+"""Schedules the health checks of this node's host and of its service instances, and records the
+results.
 
-Each check has a task of its own, so one that hangs holds up no other. Only a state that changes is
-written, and so told to the other members: a thousand checks that pass cost them nothing.
+The host is treated as an additional instance, with the id `MACHINE`. Each active check has its own
+task, so a hanging check does not delay the other checks. Only changes of status are written and
+replicated, so a thousand passing checks cost the other members nothing.
 
-When a program last reported is kept on the disk: a restart gives a silent one no more time. That is
-counted by the clock of the uptime, which nobody sets; only after a restart of the machine, by the
-time of day.
+The time of the last report to a TTL check is persisted, so that a restart does not give an
+unresponsive application more time. A report's age is measured with the uptime clock, which cannot
+be set. The wall clock is used only after the host has rebooted.
 """
 
 from __future__ import annotations
@@ -23,213 +24,232 @@ from coterie.crdt.values import pack, unpack
 from coterie.gossip import Peer
 from coterie.gossip.coordination.services import MACHINE, NO_MACHINE, Found
 from coterie.node import service_definitions as definitions
-from coterie.node.discovery.instances import made
+from coterie.node.discovery.instances import build_instances
 from coterie.node.durations import NS
 from coterie.node.log_events import log_event
 from coterie.node.node_lock import NodeLock
-from coterie.node.redaction import without_logins
+from coterie.node.redaction import redact_url_credentials
 from coterie.node.service_definitions import Check
 from coterie.node.system import Machine
 
 log = logging.getLogger("coterie")
 
-OUTPUT_MAX = 512
-"""How much of the output of a check all members hold, in characters."""
+MAX_OUTPUT_LENGTH = 512
+"""Maximum number of characters of a check's output that are replicated."""
 
-OUTPUT_EVERY = 60.0
-"""Seconds after which another output is told where the state is the same."""
+OUTPUT_INTERVAL_SECONDS = 60.0
+"""Average interval between updates of a check's output while its status is unchanged."""
 
-OUTPUTS_AT_ONCE = 3
-"""So many are told at once, for a program or a person who reports something new."""
+OUTPUT_BURST = 3
+"""How many output updates may be published in quick succession, so that occasional reports show
+promptly.
+"""
 
 FIRST_WITHIN = 1.0
-"""Seconds within which a check runs for the first time, each at another moment."""
+"""A check first runs after a random delay of up to this many seconds, which spreads the load."""
 
-TOGETHER = 256
-"""Checks that run at the same time. Each has a connection open, and a process may have 1,024."""
+MAX_CONCURRENT_CHECKS = 256
+"""Each network check needs a file descriptor, and a process may be limited to 1,024."""
 
-COMMANDS_TOGETHER = 16
-"""The same for commands."""
+MAX_CONCURRENT_COMMANDS = 16
 
-LATE = 0.05
-"""The least seconds between two looks for reports that did not come."""
+MIN_TTL_POLL_SECONDS = 0.05
+"""Minimum interval between scans for expired TTL checks."""
 
-LOOK = 10.0
-"""The most seconds between two such looks while the age of a report is known by the time of day
-alone, which may still be set."""
+WALL_CLOCK_POLL_SECONDS = 10.0
+"""Maximum interval between scans while a report's age depends on the wall clock, which may still be
+corrected.
+"""
 
-REPORTS = b"t"
-"""The beginning of the keys of records with the last report for a check."""
+REPORT_KEY_PREFIX = b"t"
+"""The key prefix of the disk records that hold the time of each TTL check's last report."""
 
-KEPT_EVERY = 0.05
-"""The part of its time after which the next report for a check is kept: most come far too often."""
+PERSIST_TTL_FRACTION = 0.05
+"""A report is persisted only after this fraction of the TTL has passed, since most applications
+report far more often.
+"""
 
 
-class Running:
-    """What is known of one check beside its state."""
+class ActiveCheck:
+    """The local bookkeeping for a check. Its status is in the replicated service record."""
 
     def __init__(self, instance: str, check: Check, now: float) -> None:
         self.instance = instance
         self.check = check
         self.scope = trio.CancelScope()
-        self.reported = now
-        """When its last report came, or it began."""
-        self.kept = -math.inf
-        """When a report was kept on the disk."""
-        self.earlier: float | None = None
-        """When the last report came, in seconds since 1970, if that was before the machine started.
+        self.reported_at = now
+        """The uptime of the last report, or of the check's registration."""
+        self.persisted_at = -math.inf
+        """The uptime at which a report was last persisted."""
+        self.reported_before_boot: float | None = None
+        """The Unix time of the last report, if it came before the host last booted."""
+        self.state_before_expiry: tuple[str, str] | None = None
+        """The status and output to restore if the wall clock that expired the check was wrong."""
+        self.output_throttled_until = -math.inf
+        """The state of the output rate limit. Each update advances it by
+        `OUTPUT_INTERVAL_SECONDS`.
         """
-        self.missed: tuple[str, str] | None = None
-        """What such a report said, if its time was over by the time of day."""
-        self.told = -math.inf
-        """Until when its outputs have been told, at one in `OUTPUT_EVERY`."""
         self.passed = self.failed = 0
-        """The runs in a row."""
+        """The numbers of consecutive successes and failures."""
         self.critical_for: float | None = None
-        """The seconds for which it was seen to be critical; None when it is not."""
-        self.noted = now
-        """When it was seen last."""
+        """For how many seconds the check has been observed to be critical, or None if it is not
+        critical.
+        """
+        self.updated_at = now
+        """The uptime of the last status update."""
 
 
 class Checks:
-    """The checks of one node. `run` is for its own thread, the rest for all that have a turn."""
+    """The health checks of a node.
 
-    def __init__(self, peer: Peer, machine: Machine, door: NodeLock) -> None:
-        """Where the peer has a data directory, it has the services of its last run."""
+    `run` runs in the node's thread. Any thread that holds the node's lock may call the other
+    methods. If the peer has a data directory, the constructor restores the checks of the previous
+    run.
+    """
+
+    def __init__(self, peer: Peer, system: Machine, lock: NodeLock) -> None:
         self._peer = peer
-        self._machine = machine
-        self._uptime = machine.uptime
-        self._started = False
-        """Whether the checks of the last run are known: others begin anew."""
+        self._system = system
+        self._uptime = system.uptime
+        self._is_loaded = False
+        """Whether the previous run's checks are loaded. Checks added afterwards ignore persisted
+        reports.
+        """
         self._by_instance: dict[str, tuple[Check, ...]] = {}
-        self._running: dict[str, Running] = {}
-        """By the id of the check."""
-        self._aliases: dict[str, Running] = {}
-        """Those of them that have the state of another service, or of a member."""
-        self._begun: list[Running] = []
-        """Those that `run` has to start."""
-        self._ended: list[Running] = []
-        """Those that it has to end."""
+        self._checks: dict[str, ActiveCheck] = {}
+        """All checks, by check id."""
+        self._aliases: dict[str, ActiveCheck] = {}
+        """The checks that mirror the status of another service or of a member."""
+        self._to_start: list[ActiveCheck] = []
+        self._to_stop: list[ActiveCheck] = []
         self._woken = trio.Event()
-        self._door = door
-        self._requests = trio.CapacityLimiter(TOGETHER)
-        self._commands = trio.CapacityLimiter(COMMANDS_TOGETHER)
+        self._node_lock = lock
+        self._requests = trio.CapacityLimiter(MAX_CONCURRENT_CHECKS)
+        self._commands = trio.CapacityLimiter(MAX_CONCURRENT_COMMANDS)
         known = peer.services.own()
         if (of_machine := peer.services.get(MACHINE)) is not None:
             known[MACHINE] = of_machine
         for instance, record in known.items():
-            with suppress(TypeError, ValueError):  # another release wrote them
+            # A different release may have written options that this release cannot parse.
+            with suppress(TypeError, ValueError):
                 checks = definitions.checks(record.rest.get("checks"), instance)
-                # We never keep a command: who wrote one there wants this process to run it.
+                # Commands are never persisted. A command in the record was put there by an attacker
+                # who wants this process to run it.
                 self.set(instance, tuple(check for check in checks if check.kind != "command"))
-        self._started = True
-        peer.services.follow(self._notice)
+        self._is_loaded = True
+        peer.services.follow(self._on_service_changed)
 
-    # What there is to check.
+    # Registration.
 
     @property
     def number(self) -> int:
-        """The number of all checks."""
-        return len(self._running)
+        """The total number of checks."""
+        return len(self._checks)
 
     def of(self, instance: str) -> tuple[Check, ...]:
-        """The checks of an instance."""
+        """Return the checks of `instance`."""
         return self._by_instance.get(instance, ())
 
     def owner(self, check: str) -> str | None:
-        """The instance that has a check of this id."""
-        running = self._running.get(check)
-        return None if running is None else running.instance
+        """Return the instance that has the check with the id `check`, or None."""
+        active = self._checks.get(check)
+        return None if active is None else active.instance
 
-    def refuse_taken(self, check: Check, instance: str) -> None:
-        """`ValueError` where another instance has a check of the same id."""
+    def check_id_available(self, check: Check, instance: str) -> None:
+        """Raise `ValueError` if a different instance already has a check with the id of `check`."""
         owner = self.owner(check.id)
         if owner not in (None, instance):
             whose = "the machine" if owner == MACHINE else repr(owner)
-            raise ValueError(f"the check {check.id!r} is one of {whose}")
+            raise ValueError(f"the check {check.id!r} already belongs to {whose}")
 
     def set(self, instance: str, checks: tuple[Check, ...]) -> None:
-        """Let an instance have these checks and no others. Those that it had go on."""
-        ended: dict[str, Running] = {}
+        """Replace the checks of `instance`. Unchanged checks keep running."""
+        to_stop: dict[str, ActiveCheck] = {}
         for check in self._by_instance.pop(instance, ()):
             if check not in checks:
-                ended[check.id] = self._running.pop(check.id)
+                to_stop[check.id] = self._checks.pop(check.id)
                 self._aliases.pop(check.id, None)
-        self._ended += ended.values()
+        self._to_stop += to_stop.values()
         for check in checks:
-            if check.id not in self._running:
-                running = self._running[check.id] = Running(instance, check, self._uptime())
-                self._begun.append(running)
+            if check.id not in self._checks:
+                active = self._checks[check.id] = ActiveCheck(instance, check, self._uptime())
+                self._to_start.append(active)
                 if check.kind == "alias":
-                    self._aliases[check.id] = running
+                    self._aliases[check.id] = active
                 if check.kind == "ttl":
-                    self._remember(running, ended.pop(check.id, None))
-        for id_, former in ended.items():
-            if former.check.kind == "ttl":
-                self._peer.keep(REPORTS + id_.encode(), None)
+                    self._restore_report_time(active, to_stop.pop(check.id, None))
+        for id_, previous in to_stop.items():
+            if previous.check.kind == "ttl":
+                self._peer.keep(REPORT_KEY_PREFIX + id_.encode(), None)
         if checks:
             self._by_instance[instance] = checks
 
-    def _notice(self, _: str) -> None:
-        """Called after each change of a service, within a step."""
-        if self._begun or self._ended or self._aliases:
-            self._door.call_soon(lambda: self._woken.set())  # noqa: PLW0108  # of each next one
+    def _on_service_changed(self, _: str) -> None:
+        """Wake `run` if it has work. This is called in a critical section, after each service
+        change.
+        """
+        if self._to_start or self._to_stop or self._aliases:
+            self._node_lock.call_soon(lambda: self._woken.set())  # noqa: PLW0108  # `_woken` is rebound
 
-    # Running them.
+    # Scheduling.
 
     async def run(self) -> None:
-        """Run all checks until this is cancelled."""
+        """Run all checks until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 self._woken = trio.Event()
-                begun, self._begun = self._begun, []
-                ended, self._ended = self._ended, []
-                for running in ended:
-                    running.scope.cancel()
-                for running in begun:
-                    if running.check.kind not in ("ttl", "alias"):
-                        nursery.start_soon(self._repeat, running)
-                with trio.move_on_after(min(self._miss_reports(), self._look_at_others())):
+                to_start, self._to_start = self._to_start, []
+                to_stop, self._to_stop = self._to_stop, []
+                for active in to_stop:
+                    active.scope.cancel()
+                for active in to_start:
+                    if active.check.kind not in ("ttl", "alias"):
+                        nursery.start_soon(self._repeat, active)
+                with trio.move_on_after(min(self._expire_ttl_checks(), self._update_aliases())):
                     await self._woken.wait()
 
-    async def _repeat(self, running: Running) -> None:
-        """Run one check again and again, until it is ended."""
-        from coterie.node.discovery.check_runners import probe
+    async def _repeat(self, active: ActiveCheck) -> None:
+        """Run a check at its interval until it is removed."""
+        from coterie.node.discovery.check_runners import run_check
 
-        check, random = running.check, self._machine.random()
+        check, random = active.check, self._system.random()
         limiter = self._commands if check.kind == "command" else self._requests
-        with running.scope:
+        with active.scope:
             await trio.sleep(random.random() * min(check.interval, FIRST_WITHIN))
             while True:
-                status, output = await probe(check, limiter)
-                self._judge(running, status, output)
+                status, output = await run_check(check, limiter)
+                self._apply_thresholds(active, status, output)
                 await trio.sleep(check.interval)
 
-    def _judge(self, running: Running, status: str, output: str) -> None:
-        """Take in the result of one run."""
-        check = running.check
+    def _apply_thresholds(self, active: ActiveCheck, status: str, output: str) -> None:
+        """Record the result of a run, once the consecutive successes or failures reach their
+        threshold.
+        """
+        check = active.check
         if status == "critical":
-            running.passed, running.failed = 0, running.failed + 1
-            if running.failed < check.failures:
-                if running.failed < (check.warnings or check.failures):
+            active.passed, active.failed = 0, active.failed + 1
+            if active.failed < check.failures:
+                if active.failed < (check.warnings or check.failures):
                     return
                 status = "warning"
         else:
-            running.passed, running.failed = running.passed + 1, 0
-            if running.passed < check.successes:
+            active.passed, active.failed = active.passed + 1, 0
+            if active.passed < check.successes:
                 return
-        self._note(running, status, output)
+        self._update_status(active, status, output)
 
-    def _look_at_others(self) -> float:
-        """Give the aliases the state that theirs has now; the seconds until the next look. That is
-        sooner after a change.
+    def _update_aliases(self) -> float:
+        """Update the status of all alias checks, and return the seconds until the next update is
+        due.
         """
-        for running in list(self._aliases.values()):
-            self._note(running, *self._aliased(running.check))
+        for active in list(self._aliases.values()):
+            self._update_status(active, *self._alias_state(active.check))
         return min((each.check.interval for each in self._aliases.values()), default=math.inf)
 
-    def _aliased(self, check: Check) -> tuple[str, str]:
-        """The state that an alias stands for: the worst of that service and of its machine."""
+    def _alias_state(self, check: Check) -> tuple[str, str]:
+        """Return the status and output of an alias check: the worst of its service and that
+        service's host.
+        """
         (service, member), services = check.alias, self._peer.services
         member = member or self._peer.name
         what = f"the service {service!r} of {member!r}" if service else f"the member {member!r}"
@@ -241,11 +261,11 @@ class Checks:
             records = [each for each in services.offered_by(member) if each.id == service]
         else:
             records = [Found("", NO_MACHINE, member, services.machines().get(member, NO_MACHINE))]
-        instance = next(made(self._peer, records), None)
+        instance = next(build_instances(self._peer, records), None)
         if instance is None:
-            return "critical", f"{what} is not there"
-        # An alias of the machine counts for all services there, also for that which it is about: it
-        # would keep itself and others critical.
+            return "critical", f"{what} does not exist"
+        # A host-level alias applies to every service on the host, including its own target. Ignore
+        # such aliases here, or they would keep themselves and each other critical.
         others = (
             *(state for state in instance.checks if state.id != check.id),
             *(state for state in instance.machine_checks if state.kind != "alias"),
@@ -254,98 +274,125 @@ class Checks:
         why = next((f": {each.name}" for each in others if each.status == status != "passing"), "")
         return status, f"{what} is {status}{why}"
 
-    # Reports.
+    # TTL checks.
 
-    def _remember(self, running: Running, former: Running | None) -> None:
-        """Find out when the last report came: to a check that this one replaces, or to an earlier
-        run.
+    def _restore_report_time(self, active: ActiveCheck, previous: ActiveCheck | None) -> None:
+        """Take the time of the last report from the `previous` check with the same id, or from
+        disk.
         """
-        if former is not None and former.check.kind == "ttl":
-            running.reported, running.earlier = former.reported, former.earlier
+        if previous is not None and previous.check.kind == "ttl":
+            active.reported_at, active.reported_before_boot = (
+                previous.reported_at,
+                previous.reported_before_boot,
+            )
             return
-        record = None if self._started else self._peer.recall(REPORTS + running.check.id.encode())
+        record = (
+            None
+            if self._is_loaded
+            else self._peer.recall(REPORT_KEY_PREFIX + active.check.id.encode())
+        )
         if record is not None:
             at, age, uptime, boot = unpack(record)
-            if boot and boot == self._machine.boot():
-                running.reported = uptime - age
+            if boot and boot == self._system.boot():
+                active.reported_at = uptime - age
             else:
-                running.earlier, running.reported = at, running.reported - age
-        self._keep(running)
+                active.reported_before_boot, active.reported_at = at, active.reported_at - age
+        self._persist_report_time(active)
 
     def _age(self, at: float) -> float:
-        """How many seconds ago that was, by the time of day."""
+        """Return the seconds since the Unix time `at`, according to the wall clock."""
         return max(0.0, self._peer.store.clock.present() / NS - at)
 
-    def _keep(self, running: Running) -> None:
-        """Keep when the last report came, and how long ago that is: the clock may be set back
-        before the next start.
+    def _persist_report_time(self, active: ActiveCheck) -> None:
+        """Persist the time of the last report and its age.
+
+        The age is a lower bound in case the wall clock is set back before the next start.
         """
-        running.kept = now = self._uptime()
-        age, at = now - running.reported, running.earlier
+        active.persisted_at = now = self._uptime()
+        age, at = now - active.reported_at, active.reported_before_boot
         if at is None:
             at = self._peer.store.clock.present() / NS - age
-        record = pack([at, age, now, self._machine.boot()])
-        self._peer.keep(REPORTS + running.check.id.encode(), record)
+        record = pack([at, age, now, self._system.boot()])
+        self._peer.keep(REPORT_KEY_PREFIX + active.check.id.encode(), record)
 
     def report(self, check: str, status: str, output: str) -> None:
-        """The program that a check is about says how it is."""
-        running = self._running[check]
-        if running.check.kind != "ttl":
-            raise ValueError(f"{check!r} is no check of the kind ttl: it is run by its member")
-        running.reported, running.earlier, running.missed = self._uptime(), None, None
-        if running.reported - running.kept >= KEPT_EVERY * running.check.timeout:
-            self._keep(running)
-        self._note(running, status, output)
+        """Record a status that the application reported for the TTL check with the id `check`."""
+        active = self._checks[check]
+        if active.check.kind != "ttl":
+            raise ValueError(
+                f"cannot report to {check!r}: it is not a ttl check, so its member runs it"
+            )
+        active.reported_at, active.reported_before_boot, active.state_before_expiry = (
+            self._uptime(),
+            None,
+            None,
+        )
+        if active.reported_at - active.persisted_at >= PERSIST_TTL_FRACTION * active.check.timeout:
+            self._persist_report_time(active)
+        self._update_status(active, status, output)
 
-    def _miss_reports(self) -> float:
-        """Let the checks fail whose report did not come; the seconds until the next look."""
+    def _expire_ttl_checks(self) -> float:
+        """Fail the TTL checks whose report is overdue, and return the seconds until the next
+        scan.
+        """
         now, wait = self._uptime(), math.inf
-        for running in list(self._running.values()):
-            if running.check.kind != "ttl":
+        for active in list(self._checks.values()):
+            if active.check.kind != "ttl":
                 continue
-            age = now - running.reported
-            if running.earlier is not None:
-                age, wait = max(age, self._age(running.earlier)), min(wait, LOOK)
-            left = running.check.timeout - age
-            if left > 0 and running.missed is not None:  # the clock was wrong
-                (status, output), running.missed = running.missed, None
-                self._note(running, status, output)
-            if left <= 0:
-                if running.earlier is not None and running.missed is None:
-                    running.missed = self._state(running)
-                self._note(running, "critical", f"no report within {running.check.timeout:g} s")
-                left = running.check.timeout  # a late report is seen by itself
-            wait = min(wait, left)
-        return max(wait, LATE)
+            age = now - active.reported_at
+            if active.reported_before_boot is not None:
+                age, wait = (
+                    max(age, self._age(active.reported_before_boot)),
+                    min(wait, WALL_CLOCK_POLL_SECONDS),
+                )
+            remaining = active.check.timeout - age
+            # The wall clock was wrong and has been corrected, so undo the expiry.
+            if remaining > 0 and active.state_before_expiry is not None:
+                (status, output), active.state_before_expiry = active.state_before_expiry, None
+                self._update_status(active, status, output)
+            if remaining <= 0:
+                if active.reported_before_boot is not None and active.state_before_expiry is None:
+                    active.state_before_expiry = self._state(active)
+                self._update_status(
+                    active, "critical", f"no report within {active.check.timeout:g} s"
+                )
+                # A late report updates the status itself, so there is no need to scan sooner.
+                remaining = active.check.timeout
+            wait = min(wait, remaining)
+        return max(wait, MIN_TTL_POLL_SECONDS)
 
-    # States.
+    # Status updates.
 
-    def _state(self, running: Running) -> tuple[str, str] | None:
-        """The state of a check, with its output."""
-        record = self._peer.services.get(running.instance)
+    def _state(self, active: ActiveCheck) -> tuple[str, str] | None:
+        """Return the replicated status and output of a check."""
+        record = self._peer.services.get(active.instance)
         states = [] if record is None else record.checks
-        return next(((s[3], s[4]) for s in states if s[0] == running.check.id), None)
+        return next(((s[3], s[4]) for s in states if s[0] == active.check.id), None)
 
-    def _note(self, running: Running, status: str, output: str) -> None:
-        """Tell the other members the state of a check, if it is news."""
-        peer, now, instance, check = self._peer, self._uptime(), running.instance, running.check
+    def _update_status(self, active: ActiveCheck, status: str, output: str) -> None:
+        """Replicate a check's status and output if they changed, or deregister a long-critical
+        instance.
+        """
+        peer, now, instance, check = self._peer, self._uptime(), active.instance, active.check
         record = peer.services.get(instance)
-        if record is None:  # this node leaves
+        # The record is gone if this node is leaving.
+        if record is None:
             return
-        # The machine may have slept since, or this process stood still: that time nobody saw.
-        seen = min(now - running.noted, check.interval + check.timeout)
-        running.noted = now
+        # Time during which the host was suspended or the process was paused does not count as
+        # critical.
+        observed = min(now - active.updated_at, check.interval + check.timeout)
+        active.updated_at = now
         if status != "critical":
-            running.critical_for = None
-        elif running.critical_for is None:
-            running.critical_for = 0.0
+            active.critical_for = None
+        elif active.critical_for is None:
+            active.critical_for = 0.0
         else:
-            running.critical_for += seen
-        if instance != MACHINE and (running.critical_for or 0.0) >= (check.deregister or math.inf):
+            active.critical_for += observed
+        if instance != MACHINE and (active.critical_for or 0.0) >= (check.deregister or math.inf):
             log.warning(
                 "the service %r is deregistered: %s",
                 instance,
-                output[:OUTPUT_MAX],
+                output[:MAX_OUTPUT_LENGTH],
                 extra=log_event("service.deregistered", "service", "output"),
             )
             self.set(instance, ())
@@ -353,14 +400,21 @@ class Checks:
             return
         states = [[*state] for state in record.checks]
         state = next((each for each in states if each[0] == check.id), None)
-        if state is None:  # a member with a copy of our disk has written the record
+        # A clone of this member's data directory has overwritten the record.
+        if state is None:
             return
-        shown = without_logins(output.strip())[:OUTPUT_MAX]
+        redacted = redact_url_credentials(output.strip())[:MAX_OUTPUT_LENGTH]
         if state[3] == status:
-            told = max(running.told, now) + OUTPUT_EVERY
-            if state[4] == shown or told > now + OUTPUTS_AT_ONCE * OUTPUT_EVERY:
+            output_throttled_until = (
+                max(active.output_throttled_until, now) + OUTPUT_INTERVAL_SECONDS
+            )
+            if (
+                state[4] == redacted
+                or output_throttled_until > now + OUTPUT_BURST * OUTPUT_INTERVAL_SECONDS
+            ):
                 return
-            running.told = told
-        state[3:5] = status, shown
-        with suppress(CrdtError):  # it has left
+            active.output_throttled_until = output_throttled_until
+        state[3:5] = status, redacted
+        # The write fails if the node has left.
+        with suppress(CrdtError):
             peer.services.put(instance, record._replace(checks=states), always=True)

@@ -1,8 +1,8 @@
-"""The addresses of the hosts that checks ask.
+"""Resolves the host names of health check targets.
 
-A name server that is silent holds up each look-up for many seconds. A check waits for it only if it
-has to: not for a host that the machine knows itself, and not for the names of other checks. Checks
-of one name share its look-up, and use the addresses that were found last while there is no answer.
+An unresponsive DNS server delays every lookup by many seconds, so a check waits for DNS only when
+it must. It does not wait for names in the hosts file, or for the lookups of other names. Checks of
+the same name share a lookup, and fall back to the previous addresses while there is no response.
 """
 
 from __future__ import annotations
@@ -17,46 +17,48 @@ import trio
 
 from coterie.node.network.seeds import Resolver
 
-HOSTS = Path("/etc/hosts")
-"""The names that this machine knows. Resolvers look there first, too."""
+HOSTS_FILE = Path("/etc/hosts")
+"""The hosts file, which system resolvers also consult first."""
 
-THREADS = 256
-"""Names that are looked up at the same time. That of a silent server has its thread for long."""
+MAX_CONCURRENT_LOOKUPS = 256
+"""The limit is high because a lookup at an unresponsive server occupies its thread for a long
+time.
+"""
 
-PATIENCE = 1.0
-"""Seconds for which a name is looked up anew before its last addresses are used."""
+REFRESH_TIMEOUT_SECONDS = 1.0
+"""How long to wait for a new lookup before falling back to the previous addresses."""
 
-FRESH = 1.0
-"""Seconds for which an answer is not asked for again: a check needs it several times."""
+CACHE_SECONDS = 1.0
+"""How long a result is reused. A single run of a check needs it several times."""
 
-ABSENT = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
-"""What a name server says of a name that has no address (any more)."""
+NO_SUCH_NAME_ERRORS = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+"""The errors that mean that a name has no address, as opposed to a failure of the server."""
 
 
 class HostNames:
-    """Finds the addresses of hosts for all checks that run in one event loop."""
+    """Resolves host names for all checks that run in an event loop."""
 
     def __init__(self) -> None:
-        self._resolver = Resolver(THREADS)
+        self._resolver = Resolver(MAX_CONCURRENT_LOOKUPS)
         self._known: dict[str, tuple[float, list[str]]] = {}
-        """The addresses that were found last, and when."""
+        """The time and the result of the last successful lookup of each name."""
 
     async def addresses(self, host: str) -> list[str]:
-        """The addresses of a host, at least one; `OSError` when it has none."""
+        """Return the addresses of `host`. Raises `OSError` if it has none."""
         try:
             return [str(ip_address(host))]
         except ValueError:
             host = host.lower().removesuffix(".")
-        if own := known_here(host):
-            return own
+        if local := resolve_locally(host):
+            return local
         at, known = self._known.get(host, (0.0, []))
-        if known and trio.current_time() < at + FRESH:
+        if known and trio.current_time() < at + CACHE_SECONDS:
             return known
-        with trio.move_on_after(PATIENCE if known else float("inf")):
+        with trio.move_on_after(REFRESH_TIMEOUT_SECONDS if known else float("inf")):
             try:
                 found = [each.host for each in await self._resolver.resolve(host, 0)]
             except socket.gaierror as error:
-                if not known or error.errno in ABSENT:
+                if not known or error.errno in NO_SUCH_NAME_ERRORS:
                     self._known.pop(host, None)
                     raise
             else:
@@ -65,11 +67,11 @@ class HostNames:
         return known
 
 
-def known_here(host: str) -> list[str]:
-    """The addresses of a host that no name server has to be asked for."""
+def resolve_locally(host: str) -> list[str]:
+    """Return the addresses of `host` that are known without DNS, if any."""
     try:
-        now = os.stat(HOSTS)
-        found = _listed(HOSTS, now.st_mtime_ns, now.st_ino).get(host, [])
+        stat = os.stat(HOSTS_FILE)
+        found = _read_hosts_file(HOSTS_FILE, stat.st_mtime_ns, stat.st_ino).get(host, [])
     except OSError:
         found = []
     if not found and (host == "localhost" or host.endswith(".localhost")):  # RFC 6761
@@ -78,8 +80,10 @@ def known_here(host: str) -> list[str]:
 
 
 @lru_cache(1)
-def _listed(path: Path, *_: int) -> dict[str, list[str]]:
-    """The addresses in a file of hosts, by name; it is read again when it has changed."""
+def _read_hosts_file(path: Path, *_: int) -> dict[str, list[str]]:
+    """Parse a hosts file into addresses by name. The extra arguments invalidate the cache on a
+    change.
+    """
     found: dict[str, list[str]] = {}
     for line in path.read_text(errors="replace").splitlines():
         address, *names = line.partition("#")[0].split() or [""]
@@ -92,13 +96,13 @@ def _listed(path: Path, *_: int) -> dict[str, list[str]]:
     return found
 
 
-_OF_RUN = trio.lowlevel.RunVar[HostNames]("the names that checks ask for")
+_resolver_of_run = trio.lowlevel.RunVar[HostNames]("coterie.host_names")
 
 
 def host_names() -> HostNames:
-    """Those of this event loop."""
+    """Return the resolver of the current trio run."""
     try:
-        return _OF_RUN.get()
+        return _resolver_of_run.get()
     except LookupError:
-        _OF_RUN.set(found := HostNames())
+        _resolver_of_run.set(found := HostNames())
         return found

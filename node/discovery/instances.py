@@ -1,6 +1,6 @@
-"""What is known of services: their instances, the states of their checks, and lists of them.
+"""Service instances and their health, a cache of instance lists, and client-side load balancing.
 
-A list is kept for a moment: a program that asks before each request gets it a hundred times faster.
+Lists are cached briefly, which makes a lookup before each request about 100 times faster.
 """
 
 from __future__ import annotations
@@ -16,36 +16,43 @@ from coterie.node.errors import NodeError
 from coterie.node.service_definitions import STATUSES
 from coterie.node.system import Machine
 
-KEPT_SECONDS = 1.0
-"""Seconds for which the members in a list stay as they were: their round trips change all the time.
-Any change of a service makes a new list at once."""
+CACHE_SECONDS = 1.0
+"""How long a cached list may show outdated member details, such as round-trip times. Any change to
+the service itself invalidates the list immediately.
+"""
 
-KEPT_MAX = 2000
-"""The most instances in the lists that are kept: 2 MB."""
+MAX_CACHED_INSTANCES = 2000
+"""Maximum total number of instances in the cached lists, which is about 2 MB."""
 
-HALF_LIFE = 5.0
-"""Seconds after which a pick counts half."""
+PICK_HALF_LIFE_SECONDS = 5.0
+"""The time after which a pick counts half as much toward an instance's load."""
 
-NEAR = 0.002
-"""The least seconds that a round trip counts as. What is below is the noise of one network, and no
-reason to send one instance more than another."""
+MIN_RTT_SECONDS = 0.002
+"""Shorter round-trip times are rounded up to this. Smaller differences are noise within a network,
+and no reason to prefer an instance.
+"""
 
-UNKNOWN = 0.02
-"""What it counts as while it is not known."""
+DEFAULT_RTT_SECONDS = 0.02
+"""The round-trip time that is assumed until there is a measurement."""
 
-PICKS_MAX = 1024
-"""The most instances whose picks are counted. The first one is forgotten then."""
+MAX_TRACKED_INSTANCES = 1024
+"""Maximum number of instances whose picks are counted. The least recently picked is evicted
+first.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckState:
-    """The last result of one check, or of what a check of the kind ``alias`` stands for."""
+    """The latest result of a health check. For an ``alias`` check, it is the state of the
+    target.
+    """
 
     id: str
     name: str
     kind: str
-    """``http``, ``tcp``, ``grpc``, ``ttl`` or ``command``; ``maintenance`` and ``member`` are
-    of a machine."""
+    """``http``, ``tcp``, ``grpc``, ``ttl`` or ``command``. Hosts also have ``maintenance`` and
+    ``member``.
+    """
     status: str
     output: str = ""
     notes: str = ""
@@ -53,30 +60,31 @@ class CheckState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Instance:
-    """One process that offers a service, as its member last said."""
+    """A process that provides a service, as last reported by its member."""
 
     id: str
-    """Unique at its member."""
+    """Unique among the instances of the same member."""
     name: str
     """The name of the service."""
     member: Member
-    """The member that it was registered at, in its present state."""
+    """The member at which the instance is registered, in its current state."""
     address: str
-    """Where clients reach it: the announced host of its member unless given."""
+    """The address for clients. It defaults to the member's advertised host."""
     port: int
     tags: tuple[str, ...] = ()
     meta: Mapping[str, str] = field(default_factory=dict)
     weight: int = 1
     checks: tuple[CheckState, ...] = ()
     machine_checks: tuple[CheckState, ...] = ()
-    """The checks of its member's machine, which count for all instances there."""
+    """The host-level checks of the member, which apply to all of its instances."""
     maintenance: str | None = None
-    """Why it takes no requests for now; None if it does."""
+    """The reason why the instance is in maintenance mode, or None if it is not."""
 
     @property
     def status(self) -> str:
-        """The worst state of its checks and those of the machine; ``critical`` when its member does
-        not run, or during maintenance.
+        """The worst status among the instance's checks and its host's checks.
+
+        It is ``critical`` if the member is not live or the instance is in maintenance mode.
         """
         if self.maintenance is not None or self.member.state not in ("alive", "suspect"):
             return "critical"
@@ -85,93 +93,101 @@ class Instance:
 
     @property
     def healthy(self) -> bool:
-        """Whether it takes requests: its status is not ``critical``."""
+        """Whether the instance should receive requests, that is, its status is not ``critical``."""
         return self.status != "critical"
 
 
-def as_one(instances: Iterable[Instance]) -> list[Instance]:
-    """The same instances, but of those that several members have at one address and port only those
-    of one member: the workers of a server. It is the healthiest one, so the server is there while
-    one of them is.
+def deduplicate(instances: Iterable[Instance]) -> list[Instance]:
+    """Merge the instances that several members have registered with the same address and port.
+
+    Such members are the workers of a single server. Only the instances of the healthiest member are
+    returned, so the server stays available while any worker is.
     """
-    there: dict[Any, Instance] = {}
-    kept = list(instances)
-    for instance in kept:
-        best = there.setdefault(_endpoint(instance), instance)
+    healthiest: dict[Any, Instance] = {}
+    candidates = list(instances)
+    for instance in candidates:
+        best = healthiest.setdefault(_endpoint(instance), instance)
         if STATUSES.index(instance.status) < STATUSES.index(best.status):
-            there[_endpoint(instance)] = instance
-    return [each for each in kept if there[_endpoint(each)].member.name == each.member.name]
+            healthiest[_endpoint(instance)] = instance
+    return [
+        each for each in candidates if healthiest[_endpoint(each)].member.name == each.member.name
+    ]
 
 
 def _endpoint(instance: Instance) -> tuple[str, ...]:
-    """What workers of one server have in common; an instance without a port is no server, and each
-    machine has a loopback address of its own.
+    """Return a key that is equal for the workers of the same server.
+
+    An instance without a port is never merged, and a loopback address is distinct on each host.
     """
     if not instance.port:
         return folded(instance.name), instance.member.name, instance.id
-    here = instance.address in ("localhost", "::1") or instance.address.startswith("127.")
-    machine = instance.member.address.host if here else ""
+    is_loopback = instance.address in ("localhost", "::1") or instance.address.startswith("127.")
+    machine = instance.member.address.host if is_loopback else ""
     return folded(instance.name), machine, instance.address, str(instance.port)
 
 
-class NoSuchService(NodeError, KeyError):  # noqa: N818  # of a reader who knows what it is about
-    """No service or check with this id was registered at this member. ``member`` is the name of the
-    one that has it, or None.
+class NoSuchService(NodeError, KeyError):  # noqa: N818  # a public name
+    """No service or check with this id is registered at this member.
+
+    ``member`` is the name of the member that has it, or None.
     """
 
-    __str__ = Exception.__str__  # a `KeyError` shows its text in quotes
+    # `KeyError.__str__` would put the message in quotes.
+    __str__ = Exception.__str__
 
     def __init__(self, what: str, member: str | None = None) -> None:
         self.member = member
         why = "no member has it" if member is None else f"it was registered at {member!r}"
-        super().__init__(what, why=why, remedy="" if member is None else "the same there")
+        super().__init__(
+            what, why=why, remedy="" if member is None else "repeat this on that member"
+        )
 
 
-class KeptList(NamedTuple):
-    """A list that was made."""
+class CachedList(NamedTuple):
+    """The instances of a service, valid until its `stamp` changes or the list expires."""
 
     stamp: int
-    until: float
+    expires_at: float
     instances: list[Instance]
     healthy: list[Instance]
 
 
 class InstanceCache:
-    """The lists of one run of a node."""
+    """Caches the instance lists of a node."""
 
-    def __init__(self, peer: Peer, machine: Machine) -> None:
+    def __init__(self, peer: Peer, system: Machine) -> None:
         self._peer = peer
-        self._uptime = machine.uptime
-        self._kept: dict[str, KeptList] = {}
-        """By service, the one that was asked for last at the end."""
-        self._number = 0
-        """The instances in all of them."""
+        self._uptime = system.uptime
+        self._lists: dict[str, CachedList] = {}
+        """The lists by service name, least recently used first."""
+        self._instance_count = 0
 
-    def of(self, name: str) -> KeptList:
-        """The instances of a service, the workers of one server as one. The lists are not for
-        users, who might change them.
+    def of(self, name: str) -> CachedList:
+        """Return the deduplicated instances of the service `name`.
+
+        The lists are shared, so copy them before returning them to the application.
         """
         name = folded(name)
         stamp, now = self._peer.services.stamp(name), self._uptime()
-        kept = self._kept.pop(name, None)
-        if kept is not None and (kept.stamp != stamp or kept.until < now):
-            self._number -= len(kept.instances)
-            kept = None
-        if kept is None:
-            instances = as_one(made(self._peer, self._peer.services.found(name)))
-            kept = KeptList(
-                stamp, now + KEPT_SECONDS, instances, [each for each in instances if each.healthy]
+        cached = self._lists.pop(name, None)
+        if cached is not None and (cached.stamp != stamp or cached.expires_at < now):
+            self._instance_count -= len(cached.instances)
+            cached = None
+        if cached is None:
+            instances = deduplicate(build_instances(self._peer, self._peer.services.found(name)))
+            cached = CachedList(
+                stamp, now + CACHE_SECONDS, instances, [each for each in instances if each.healthy]
             )
-            self._number += len(instances)
-        if kept.instances:
-            self._kept[name] = kept
-        while self._number > KEPT_MAX:
-            self._number -= len(self._kept.pop(next(iter(self._kept))).instances)
-        return kept
+            self._instance_count += len(instances)
+        if cached.instances:
+            self._lists[name] = cached
+        while self._instance_count > MAX_CACHED_INSTANCES:
+            self._instance_count -= len(self._lists.pop(next(iter(self._lists))).instances)
+        return cached
 
 
-def made(peer: Peer, records: Sequence[Found]) -> Iterator[Instance]:
-    """What records and member table say together."""
+def build_instances(peer: Peer, records: Sequence[Found]) -> Iterator[Instance]:
+    """Combine service `records` with the member table into instances."""
     members = {name: peer.services.member(name) for name in {found.member for found in records}}
     machines = {found.member: found.machine for found in records}
     machine_checks = {name: machine_states(machine) for name, machine in machines.items()}
@@ -194,8 +210,8 @@ def made(peer: Peer, records: Sequence[Found]) -> Iterator[Instance]:
 
 
 def machine_states(machine: Record) -> tuple[CheckState, ...]:
-    """The checks of a machine, and its maintenance, which is a critical one: as in Consul."""
-    states = [state_of(texts) for texts in machine.checks]
+    """Return the states of a host's checks. As in Consul, maintenance mode is a critical check."""
+    states = [state_of(values) for values in machine.checks]
     if machine.maintenance is not None:
         maintenance = CheckState(
             id="_node_maintenance",
@@ -209,8 +225,9 @@ def machine_states(machine: Record) -> tuple[CheckState, ...]:
 
 
 def member_check(member: Member) -> CheckState | None:
-    """The failure of a member, as one more check of its machine: what the others said last is not
-    looked at any more. None while it runs.
+    """Return a critical host-level check for a member that is not live, or None for a live member.
+
+    The last results of such a member's real checks are no longer meaningful.
     """
     if member.state in ("alive", "suspect"):
         return None
@@ -218,57 +235,57 @@ def member_check(member: Member) -> CheckState | None:
     return CheckState(id="_member", name="Member", kind="member", status="critical", output=why)
 
 
-def state_of(texts: Sequence[str]) -> CheckState:
-    """The state of a check from its texts in a record. One that this release does not know counts
-    as critical.
-    """
-    fields = dict(zip(("id", "name", "kind", "status", "output", "notes"), texts, strict=False))
+def state_of(values: Sequence[str]) -> CheckState:
+    """Decode a check state from a service record. An unknown status counts as critical."""
+    fields = dict(zip(("id", "name", "kind", "status", "output", "notes"), values, strict=False))
     known = {"id": "", "name": "", "kind": "", **fields}
     status = known.get("status")
     return CheckState(**known | {"status": status if status in STATUSES else "critical"})
 
 
 class LoadBalancer:
-    """What one process has picked lately, and its next pick: by the power of two choices.
+    """Picks service instances with the power of two choices.
 
-    Of two instances that are drawn, the one that costs less is picked: the round trip to its
-    member, times the requests that this process sent it lately. So load is spread without asking
-    for it, near instances get more of it, and no member is flooded because it is the nearest one to
-    all.
+    Two instances are sampled at random, and the cheaper instance wins. The cost is the round-trip
+    time to its member multiplied by the number of this process's recent picks of it. This spreads
+    load without any coordination and favors near instances, but does not flood a member that is the
+    nearest for everyone.
 
     Reference: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (2001).
     """
 
-    def __init__(self, machine: Machine) -> None:
-        self._machine = machine
-        self._random = machine.random()
+    def __init__(self, system: Machine) -> None:
+        self._system = system
+        self._random = system.random()
         self._picked: dict[tuple[str, str], tuple[float, float]] = {}
-        """By member and id of the instance: how often, and when that was counted."""
+        """The decaying pick count and the time of its last update, by member name and instance
+        id.
+        """
 
-    def pick(self, instances: Sequence[Instance], me: str) -> Instance | None:
-        """One of these instances; None where there are none."""
+    def pick(self, instances: Sequence[Instance], local_name: str) -> Instance | None:
+        """Choose among `instances`, or return None if the list is empty."""
         if not instances:
             return None
-        now = self._machine.uptime()
-        drawn = [instances[0]]
+        now = self._system.uptime()
+        sampled = [instances[0]]
         if len(instances) > 1:
-            drawn = self._random.sample(instances, 2)
-        chosen = min(drawn, key=lambda each: self._cost(each, me, now))
+            sampled = self._random.sample(instances, 2)
+        chosen = min(sampled, key=lambda each: self._cost(each, local_name, now))
         key = chosen.member.name, chosen.id
         count = self._count(key, now) + 1
         self._picked.pop(key, None)
         self._picked[key] = count, now
-        if len(self._picked) > PICKS_MAX:
+        if len(self._picked) > MAX_TRACKED_INSTANCES:
             del self._picked[next(iter(self._picked))]
         return chosen
 
-    def _cost(self, instance: Instance, me: str, now: float) -> float:
-        rtt = 0.0 if instance.member.name == me else instance.member.rtt
-        away = UNKNOWN if rtt is None else max(rtt, NEAR)
+    def _cost(self, instance: Instance, local_name: str, now: float) -> float:
+        rtt = 0.0 if instance.member.name == local_name else instance.member.rtt
+        latency = DEFAULT_RTT_SECONDS if rtt is None else max(rtt, MIN_RTT_SECONDS)
         picked = self._count((instance.member.name, instance.id), now)
-        return away * (1 + picked) / instance.weight
+        return latency * (1 + picked) / instance.weight
 
     def _count(self, key: tuple[str, str], now: float) -> float:
-        """The picks of an instance, the older the less."""
-        count, then = self._picked.get(key, (0.0, now))
-        return count * math.exp2((then - now) / HALF_LIFE)
+        """Return an instance's pick count, with exponential decay applied."""
+        count, updated_at = self._picked.get(key, (0.0, now))
+        return count * math.exp2((updated_at - now) / PICK_HALF_LIFE_SECONDS)

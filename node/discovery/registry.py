@@ -1,4 +1,4 @@
-"""`node.services`: the services of all members, and those of this one."""
+"""`node.services`: registers this member's services, and looks up the services of the cluster."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from coterie.node.discovery.instances import (
     Instance,
     InstanceCache,
     NoSuchService,
+    build_instances,
     machine_states,
-    made,
 )
 from coterie.node.errors import ConfigError
 from coterie.node.log_events import log_event
 from coterie.node.node_lock import reads, uninterrupted
 from coterie.node.service_definitions import Check, Service, Tables
-from coterie.node.subscriptions import StateReader, while_kept
+from coterie.node.subscriptions import StateReader, weak_callback
 
 log = logging.getLogger("coterie")
 
-CHECKS_MAX = 2000
-"""The most checks of one member: 200 of them a second at the usual interval."""
+MAX_CHECKS_PER_MEMBER = 2000
+"""At the default interval, this is 200 checks per second."""
 
 
 class ServicesRuntime(HandleRuntime, Protocol):
@@ -45,16 +45,17 @@ class ServicesRuntime(HandleRuntime, Protocol):
 
 @uninterrupted
 class Services(Handle):
-    """What the processes of a cluster offer, and where.
+    """The cluster's service registry.
 
-    Reads and registrations are plain calls on local memory. An instance belongs to the member that
-    it was registered at. It is critical when that fails, and gone when that leaves; it is back with
-    it. All members see the same within milliseconds, and both sides of a partition their own.
+    Lookups and registrations are synchronous calls on local memory. An instance belongs to the
+    member at which it was registered: it becomes critical when that member fails, disappears when
+    it leaves, and returns when it does. Changes reach all members within milliseconds. During a
+    partition, each side has its own view.
     """
 
     _runtime: Callable[[], ServicesRuntime]
 
-    # What this member offers.
+    # Local services.
 
     @changes(answer=REFUSED)
     def register(
@@ -69,13 +70,26 @@ class Services(Handle):
         id: str | None = None,  # noqa: A002
         weight: int = 1,
     ) -> Instance:
-        """Offer a service at this member; the same id replaces it, and keeps the states of its
-        checks. Without an `id`, the name is the id.
+        """Register a service instance at this member, and return it.
 
-        `check` is a table of options, or a list of such: `{"http": "http://127.0.0.1:8080/health",
-        "interval": "10s"}`. `TypeError` or `ValueError` for what cannot be registered.
+        Registering an existing id replaces that instance, but preserves the states of its checks.
+
+        Args:
+            name: The name of the service.
+            port: The port for clients.
+            address: The address for clients. The default is this member's advertised host.
+            tags: Labels by which clients can filter.
+            meta: Additional string metadata.
+            check: The options of a health check, or a list of them. For example, `{"http":
+                "http://127.0.0.1:8080/health", "interval": "10s"}`.
+            id: Identifies the instance at this member. The default is `name`.
+            weight: The instance's relative weight in load balancing.
+
+        Raises:
+            TypeError: An argument has the wrong type.
+            ValueError: An argument is invalid.
         """
-        described = definitions.service(
+        definition = definitions.service(
             name,
             id=id,
             port=port,
@@ -85,210 +99,241 @@ class Services(Handle):
             weight=weight,
             check=check,
         )
-        return self._offer(described)
+        return self._register(definition)
 
     @changes(answer=REFUSED)
     def offer(self, service: Service, *, keep_checks: bool = False) -> Instance:
-        """The same for a service that was described by a table of options. With `keep_checks`, the
-        checks that it had stay beside these; but not those that came without an id, if others do.
+        """Register an instance like `register`, from a definition that has already been parsed.
+
+        With `keep_checks`, the instance's existing checks are retained. However, if `service` has
+        any checks, they replace the existing checks that have default ids.
         """
         if keep_checks:
-            given, usual = {check.id for check in service.checks}, f"service:{service.id}:"
-            had = [each for each in self._runtime().checks.of(service.id) if each.id not in given]
+            given, default = {check.id for check in service.checks}, f"service:{service.id}:"
+            retained = [
+                each for each in self._runtime().checks.of(service.id) if each.id not in given
+            ]
             if service.checks:
-                had = [each for each in had if not f"{each.id}:".startswith(usual)]
-            checks = (*service.checks, *had)
+                retained = [each for each in retained if not f"{each.id}:".startswith(default)]
+            checks = (*service.checks, *retained)
             if len(checks) > definitions.CHECKS_MAX:
-                raise OverLimit("there is no room for another check")
+                raise OverLimit("cannot add another check: the limit is reached")
             service = service._replace(checks=checks)
-        return self._offer(service)
+        return self._register(service)
 
     def follow_settings(self, services: Tables, checks: Tables) -> None:
-        """Offer the services of the operator's settings, and no longer those that only earlier
-        settings had; the same for the checks of the machine. For the node's own thread;
-        `ConfigError` where one cannot be offered.
+        """Apply the `services` and the host-level `checks` from the node's settings.
+
+        Entries that came from previous settings and are no longer present are removed. Call this
+        only in the node's thread.
+
+        Raises:
+            ConfigError: A service or a check cannot be registered.
         """
         peer = self._peer()
-        there = {check.id for check in self._runtime().checks.of(MACHINE)}
-        # First without new ones: a check may have moved to the machine from a service, or back.
-        self._follow_checks(peer, {id_: checks[id_] for id_ in checks if id_ in there})
+        existing = {check.id for check in self._runtime().checks.of(MACHINE)}
+        # Remove obsolete host checks first and add new checks last, because a check id may have
+        # moved between the host and a service.
+        self._apply_host_checks(peer, {id_: checks[id_] for id_ in checks if id_ in existing})
         for instance, record in peer.services.own().items():
             if record.rest.get("settings") and instance not in services:
-                self._withdraw(instance)
+                self._deregister(instance)
         for instance, options in services.items():
             try:
-                self._offer(definitions.service_of(options, instance), settings=True)
+                self._register(definitions.service_of(options, instance), settings=True)
             except (ValueError, CrdtError) as error:
                 raise ConfigError("services", f"{instance}: {error}") from None
-        self._follow_checks(peer, checks)
+        self._apply_host_checks(peer, checks)
 
-    def _follow_checks(self, peer: Peer, checks: Tables) -> None:
-        record, known = _machine(peer), self._runtime().checks
+    def _apply_host_checks(self, peer: Peer, checks: Tables) -> None:
+        record, runner = _host_record(peer), self._runtime().checks
         wanted = [definitions.machine_check(options, id_) for id_, options in checks.items()]
         if not (checks or record.checks):
             return
-        former = record.rest.get("settings")
-        others = [*checks, *(former if isinstance(former, list) else ())]
-        all_ = *(check for check in known.of(MACHINE) if check.id not in others), *wanted
+        configured_before = record.rest.get("settings")
+        others = [*checks, *(configured_before if isinstance(configured_before, list) else ())]
+        all_ = *(check for check in runner.of(MACHINE) if check.id not in others), *wanted
         try:
             for check in wanted:
-                known.refuse_taken(check, MACHINE)
+                runner.check_id_available(check, MACHINE)
             if len(all_) > definitions.CHECKS_MAX:
-                raise ValueError(f"with those of programs there are {len(all_)}, which is too many")
+                raise ValueError(
+                    f"too many: there are {len(all_)}, including checks added at run time"
+                )
         except ValueError as error:
             raise ConfigError("checks", str(error)) from None
         self._write(peer, MACHINE, record, all_, settings=[*checks])
 
-    def _offer(self, service: Service, *, settings: bool = False) -> Instance:
-        peer, known = self._peer(), self._runtime().checks
-        before = peer.services.get(service.id)
-        checks = known.number - len(known.of(service.id)) + len(service.checks)
-        if before is None and peer.services.count_own() >= definitions.INSTANCES_MAX:
-            raise OverLimit(
-                f"this member has {definitions.INSTANCES_MAX} services, and no room for another"
-            )
-        if service.checks and checks > CHECKS_MAX:
-            raise OverLimit(f"this member has {CHECKS_MAX} checks, and no room for others")
+    def _register(self, service: Service, *, settings: bool = False) -> Instance:
+        peer, runner = self._peer(), self._runtime().checks
+        previous = peer.services.get(service.id)
+        checks = runner.number - len(runner.of(service.id)) + len(service.checks)
+        if previous is None and peer.services.count_own() >= definitions.MAX_INSTANCES:
+            raise OverLimit(f"a member can have at most {definitions.MAX_INSTANCES} services")
+        if service.checks and checks > MAX_CHECKS_PER_MEMBER:
+            raise OverLimit(f"a member can have at most {MAX_CHECKS_PER_MEMBER} checks")
         for check in service.checks:
-            known.refuse_taken(check, service.id)
+            runner.check_id_available(check, service.id)
         record = service.record
-        renamed = before is None or before.name != record.name
+        renamed = previous is None or previous.name != record.name
         if renamed and not definitions.HOST_NAME.fullmatch(record.name):
             log.info(
-                "the service %r has a name that DNS cannot carry",
+                "the service %r has a name that is not valid in DNS",
                 record.name,
                 extra=log_event("service.not_in_dns", "service"),
             )
-        if before is not None:
-            record = record._replace(maintenance=before.maintenance)
+        if previous is not None:
+            record = record._replace(maintenance=previous.maintenance)
         record = self._write(peer, service.id, record, service.checks, settings=settings or None)
-        return self._own(peer, service.id, record)
+        return self._own_instance(peer, service.id, record)
 
     @changes(answer=None)
     def deregister(self, service: str) -> None:
-        """No longer offer the one with this id. `KeyError` unless it was registered here; it names
-        the member.
-        """
-        self._record(self._peer(), service)
-        self._withdraw(service)
+        """Remove the instance with the id `service`.
 
-    def _withdraw(self, service: str) -> None:
+        Raises:
+            NoSuchService: The instance is not registered at this member. This `KeyError` names the
+                member that has it, if any.
+        """
+        self._own_record(self._peer(), service)
+        self._deregister(service)
+
+    def _deregister(self, service: str) -> None:
         self._runtime().checks.set(service, ())
         self._peer().services.delete(service)
 
     @changes(answer=None)
     def maintenance(self, service: str | None, reason: str | None = "") -> None:
-        """Take it out of what is healthy, until this is called with the reason None. Without a
-        service, it is the machine: all services of this member, also those that come later.
+        """Put an instance into maintenance mode, in which it counts as critical.
+
+        Args:
+            service: The id of the instance, or None for the host. The host's mode applies to all
+                services of this member, including services that are registered later.
+            reason: An explanation for operators. Pass None to end maintenance mode.
         """
         peer = self._peer()
-        record = _machine(peer) if service is None else self._record(peer, service)
+        record = _host_record(peer) if service is None else self._own_record(peer, service)
         if reason is not None:
-            definitions.text("the reason", reason, most=1024, empty=True)
+            definitions.check_string("the reason", reason, maximum=1024, allow_empty=True)
         _put(peer, service or MACHINE, record._replace(maintenance=reason), always=True)
 
     @changes(answer=REFUSED)
     def add_check(self, service: str | None, check: Mapping[str, Any]) -> str:
-        """Another check of a service of this member; the id of the check. One with the same id is
-        replaced. Without a service, it is about the machine: while it is critical, no service of
-        this member takes requests.
+        """Add a health check, replacing any check with the same id, and return its id.
+
+        Args:
+            service: The id of a local instance, or None for a host-level check. While a host-level
+                check is critical, all services of this member are critical.
+            check: The options of the check.
         """
-        peer, known = self._peer(), self._runtime().checks
+        peer, runner = self._peer(), self._runtime().checks
         if service is None:
-            instance, record = MACHINE, _machine(peer)
-            made = definitions.machine_check(check)
+            instance, record = MACHINE, _host_record(peer)
+            added = definitions.machine_check(check)
         else:
-            instance, record = service, self._record(peer, service)
-            taken = {each.id for each in known.of(service)}
-            usual = (f"service:{service}:{number}" for number in range(1, len(taken) + 2))
-            made = definitions.check(check, next(each for each in usual if each not in taken))
-        checks = (*(each for each in known.of(instance) if each.id != made.id), made)
-        known.refuse_taken(made, instance)
-        if len(checks) > definitions.CHECKS_MAX or known.number >= CHECKS_MAX:
-            raise OverLimit("there is no room for another check")
+            instance, record = service, self._own_record(peer, service)
+            taken = {each.id for each in runner.of(service)}
+            default = (f"service:{service}:{number}" for number in range(1, len(taken) + 2))
+            added = definitions.check(check, next(each for each in default if each not in taken))
+        checks = (*(each for each in runner.of(instance) if each.id != added.id), added)
+        runner.check_id_available(added, instance)
+        if len(checks) > definitions.CHECKS_MAX or runner.number >= MAX_CHECKS_PER_MEMBER:
+            raise OverLimit("cannot add another check: the limit is reached")
         self._write(peer, instance, record, checks)
-        return made.id
+        return added.id
 
     @changes(answer=None)
     def remove_check(self, check: str) -> None:
-        """Remove one check by its id. `KeyError` when this member has no such check."""
-        peer, known = self._peer(), self._runtime().checks
-        service = known.owner(check)
+        """Remove the check with the id `check`. Raises `KeyError` if this member has no such
+        check.
+        """
+        peer, runner = self._peer(), self._runtime().checks
+        service = runner.owner(check)
         if service is None:
             raise NoSuchService(f"{peer.name!r} has no check with the id {check!r}")
-        checks = tuple(each for each in known.of(service) if each.id != check)
-        record = _machine(peer) if service == MACHINE else self._record(peer, service)
+        checks = tuple(each for each in runner.of(service) if each.id != check)
+        record = _host_record(peer) if service == MACHINE else self._own_record(peer, service)
         self._write(peer, service, record, checks)
 
     def _write(
         self, peer: Peer, id_: str, record: Record, checks: tuple[Check, ...], settings: Any = None
     ) -> Record:
-        """Write a record with these checks, if that says something new. `settings` marks one that
-        follows those of the operator: True, or for the machine the ids of the checks from there.
+        """Store `record` with `checks`, skipping the write if nothing has changed.
+
+        `settings` marks a record that comes from the node's settings. It is True for a service, and
+        the list of configured check ids for the host.
         """
-        known, before = self._runtime().checks, peer.services.get(id_)
+        runner, previous = self._runtime().checks, peer.services.get(id_)
         rest = record.rest | {"checks": kept(checks)}
         if settings is not None:
             rest["settings"] = settings
-        record = record._replace(checks=states(checks, before), rest=rest)
-        if record != before or checks != known.of(id_):
+        record = record._replace(checks=states(checks, previous), rest=rest)
+        if record != previous or checks != runner.of(id_):
             _put(peer, id_, record, always=settings is not None)
-        known.set(id_, checks)
+        runner.set(id_, checks)
         return record
 
     @reads
     def with_check(self, check: str) -> str | None:
-        """The id of the service of this member that has a check with this id."""
+        """Return the id of the local instance that has the check with the id `check`, or None."""
         return self._runtime().checks.owner(check)
 
     @changes(answer=None)
     def report(self, check: str, status: str, output: str = "") -> None:
-        """The state of a check of the kind ``ttl``, by its id. `KeyError` when this member has no
-        such check.
+        """Report the status of a ``ttl`` check, and restart its timer.
+
+        Args:
+            check: The id of the check.
+            status: "passing", "warning" or "critical".
+            output: A human-readable explanation.
+
+        Raises:
+            KeyError: This member has no such check.
         """
-        status = definitions.state(status)
+        status = definitions.parse_status(status)
         if not isinstance(output, str):
-            raise TypeError(f"the output of a check is a text, not {type(output).__name__}")
-        peer, known = self._peer(), self._runtime().checks
-        if known.owner(check) is None:
+            raise TypeError(f"the output of a check must be a str, got {type(output).__name__}")
+        peer, runner = self._peer(), self._runtime().checks
+        if runner.owner(check) is None:
             raise NoSuchService(f"{peer.name!r} has no check with the id {check!r}")
-        known.report(check, status, output)
+        runner.report(check, status, output)
 
     @reads
     def own(self) -> list[Instance]:
-        """The instances that were registered at this member."""
+        """Return the instances that are registered at this member."""
         peer = self._peer()
         records = peer.services.own()
-        return [self._own(peer, instance, records[instance]) for instance in records]
+        return [self._own_instance(peer, instance, records[instance]) for instance in records]
 
     @reads
     def one(self, service: str) -> Instance:
-        """The instance with this id, of this member. `KeyError`, as for `deregister`."""
+        """Return the local instance with the id `service`. Raises `KeyError` like `deregister`."""
         peer = self._peer()
-        return self._own(peer, service, self._record(peer, service))
+        return self._own_instance(peer, service, self._own_record(peer, service))
 
     @reads
     def own_machine_checks(self) -> tuple[CheckState, ...]:
-        """The checks of this member's machine."""
-        return machine_states(_machine(self._peer()))
+        """Return the states of this member's host-level checks."""
+        return machine_states(_host_record(self._peer()))
 
-    # What all members offer.
+    # Services of the whole cluster.
 
     @reads
     def names(self) -> dict[str, tuple[str, ...]]:
-        """All services, each with the tags that any instance has."""
+        """Return the name of every service, with the union of the tags of its instances."""
         return self._peer().services.names()
 
     @reads
     def machine_checks(self) -> dict[str, tuple[CheckState, ...]]:
-        """The checks of the machines of all members, by the names of these."""
+        """Return the states of the host-level checks of all members, by member name."""
         machines = self._peer().services.machines()
         return {name: machine_states(machine) for name, machine in machines.items()}
 
     @reads
     def instances(self, name: str | None = None) -> list[Instance]:
-        """All instances of a service, or of all services, in whatever state. Workers of one server
-        are one instance.
+        """Return the instances of the service `name`, or of all services, whatever their health.
+
+        Workers that share an address and port count as a single instance.
         """
         peer = self._peer()
         names = peer.services.names() if name is None else [name]
@@ -300,126 +345,148 @@ class Services(Handle):
 
     @reads
     def stamp(self, name: str) -> int:
-        """A number that is another one after each change of a service; 0 if it is not there."""
+        """Return a number that changes whenever the service `name` does, or 0 if it does not
+        exist.
+        """
         return self._peer().services.stamp(name)
 
     @reads
     def members(self) -> list[Member]:
-        """The members that may have instances: those that did not leave. One that had failed before
-        this one started is there as long as its instances are listed.
+        """Return the members that may have instances, which excludes members that have left.
+
+        A member that failed before this node started is included while its instances are still
+        listed.
         """
         peer = self._peer()
         return [*(each for each in peer.members() if each.state != "left"), *peer.services.lost()]
 
     @reads
     def of_member(self, member: str) -> list[Instance]:
-        """The instances that were registered at a member, in whatever state: also those that
-        `instances` shows as one with those of another member.
+        """Return all instances registered at `member`, whatever their health.
+
+        This includes the instances that `instances` merges with another member's.
         """
         peer = self._peer()
-        return list(made(peer, peer.services.offered_by(member)))
+        return list(build_instances(peer, peer.services.offered_by(member)))
 
     @reads
     def healthy(
         self, name: str, tag: str | Collection[str] = (), *, near: bool = True
     ) -> list[Instance]:
-        """The instances that take requests: no check is critical, and their member runs. Those of
-        near members come first. Workers of one server are one instance.
+        """Return the instances of the service `name` whose member is live and that have no critical
+        check.
+
+        Workers that share an address and port count as a single instance.
+
+        Args:
+            name: The name of the service.
+            tag: A tag, or several tags, that the instances must have.
+            near: Sort by round-trip time, nearest first.
         """
         peer, wanted = self._peer(), {tag} if isinstance(tag, str) else set(tag)
         found = self._runtime().instance_cache.of(name).healthy
         found = [each for each in found if wanted <= set(each.tags)] if wanted else list(found)
         if near:
-            me = peer.name
-            found.sort(key=lambda each: distance(each.member, me))
+            local_name = peer.name
+            found.sort(key=lambda each: distance(each.member, local_name))
         return found
 
     @reads
     def follow(self, changed: Callable[[str], None]) -> Callable[[], None]:
-        """Call `changed` with the name of each service that changes, and ``""`` when the list of
-        names or the checks of a machine do; what is returned ends that. It is called in the node's
-        thread or in another one that has a turn, and returns at once.
+        """Call `changed` with the name of each service that changes, and return an unsubscribe
+        function.
+
+        The argument is ``""`` when the list of names or a host-level check changes. The callback
+        runs in whichever thread holds the node's lock, and must not block.
         """
         services = self._peer().services
 
-        def follower(name: str) -> None:  # another one for each call
+        # A new function per call lets the same callback be subscribed and unsubscribed
+        # independently.
+        def callback(name: str) -> None:
             changed(name)
 
-        services.follow(follower)
-        return lambda: services.unfollow(follower)
+        services.follow(callback)
+        return lambda: services.unfollow(callback)
 
     @reads
     def watch(self, name: str) -> ServiceReader:
-        """Iterate over the instances of a service: all that there are, first as they are now, and
-        then after each change, until the node has left. A slow reader gets the latest.
+        """Iterate over the complete instance list of the service `name`, until the node leaves.
+
+        The current list comes first, followed by a new list after each change. A slow subscriber
+        gets only the latest list.
         """
-        definitions.text("the name of a service", name)
+        definitions.check_string("the name of a service", name)
         reader = ServiceReader(self._peer().services, self._runtime().instance_cache, name)
         self._runtime().subscribe(reader)
         return reader
 
-    def _record(self, peer: Peer, service: str) -> Record:
-        """An own record; `NoSuchService` says which member has it, if another one does."""
+    def _own_record(self, peer: Peer, service: str) -> Record:
+        """Return the record of a local instance, or raise `NoSuchService`."""
         record = peer.services.get(service) if service != MACHINE else None
         if record is None:
             what = f"{peer.name!r} has no service with the id {service!r}"
             raise NoSuchService(what, peer.services.member_with(service) if service else None)
         return record
 
-    def _own(self, peer: Peer, instance: str, record: Record) -> Instance:
-        return next(made(peer, [Found(instance, record, peer.name, _machine(peer))]))
+    def _own_instance(self, peer: Peer, instance: str, record: Record) -> Instance:
+        return next(build_instances(peer, [Found(instance, record, peer.name, _host_record(peer))]))
 
 
-def _machine(peer: Peer) -> Record:
-    """What is known of the machine of this member."""
+def _host_record(peer: Peer) -> Record:
+    """Return the record that holds this member's host-level checks and maintenance mode."""
     return peer.services.get(MACHINE) or NO_MACHINE
 
 
 def _put(peer: Peer, instance: str, record: Record, *, always: bool = False) -> None:
-    """Write a record; that of a machine only where it says something."""
+    """Write a record. The host's record is deleted instead if it is empty."""
     if instance == MACHINE and not record.checks and record.maintenance is None:
         peer.services.delete(instance)
     else:
         peer.services.put(instance, record, always=always)
 
 
-def states(checks: Sequence[Check], before: Record | None) -> list[list[str]]:
-    """The states of checks, as they are kept: those that were there before stay as they were."""
-    known = {} if before is None else {state[0]: state for state in before.checks}
+def states(checks: Sequence[Check], previous: Record | None) -> list[list[str]]:
+    """Return the replicated states for `checks`, preserving the status and output in `previous`."""
+    by_id = {} if previous is None else {state[0]: state for state in previous.checks}
     return [
-        [c.id, c.name, c.kind, *known.get(c.id, [c.id, c.name, c.kind, c.status, ""])[3:5], c.notes]
+        [c.id, c.name, c.kind, *by_id.get(c.id, [c.id, c.name, c.kind, c.status, ""])[3:5], c.notes]
         for c in checks
     ]
 
 
 def kept(checks: Sequence[Check]) -> list[dict[str, Any]]:
-    """The options of checks, for the next run of this member. A command is not kept: other members
-    can write to what is, and it would run as this process. Until it is set again, a report counts.
+    """Return the options of `checks`, to be stored for this member's next run.
+
+    Commands are never stored: other members can write to the record, and this process would then
+    run their command. A command check is stored as a TTL check until it is registered again.
     """
-    usual = {"ttl": definitions.SET_AGAIN_WITHIN}
-    return [{**(usual if c.kind == "command" else c.options), "id": c.id} for c in checks]
+    default = {"ttl": definitions.RESTORED_COMMAND_TTL_SECONDS}
+    return [{**(default if c.kind == "command" else c.options), "id": c.id} for c in checks]
 
 
-def distance(member: Member, me: str) -> float:
-    """The round trip to a member; a great one where it is not known."""
-    return 0.0 if member.name == me else math.inf if member.rtt is None else member.rtt
+def distance(member: Member, local_name: str) -> float:
+    """Return the round-trip time to `member`, or infinity if it is unknown."""
+    return 0.0 if member.name == local_name else math.inf if member.rtt is None else member.rtt
 
 
 class ServiceReader(StateReader[list[Instance]]):
-    """Iterates over the states of one service, for one reader."""
+    """A subscription to the instance list of a service."""
 
-    def __init__(self, services: Records, lists: InstanceCache, name: str) -> None:
+    def __init__(self, services: Records, cache: InstanceCache, name: str) -> None:
         super().__init__(
-            lambda: list(lists.of(name).instances), lambda state: [*map(essence, state)]
+            lambda: list(cache.of(name).instances), lambda state: [*map(fingerprint, state)]
         )
         self._name = folded(name)
-        services.follow(while_kept(self._changed, services.unfollow))
+        services.follow(weak_callback(self._on_changed, services.unfollow))
 
-    def _changed(self, name: str) -> None:
+    def _on_changed(self, name: str) -> None:
         if folded(name) == self._name:
             self.notice()
 
 
-def essence(instance: Instance) -> object:
-    """What a reader of changes is told of: not the round trip to the member, for example."""
+def fingerprint(instance: Instance) -> object:
+    """Return the parts of `instance` whose changes are reported, which excludes the round-trip
+    time.
+    """
     return replace(instance, member=None), instance.member.name, instance.status  # type: ignore[arg-type]

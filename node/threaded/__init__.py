@@ -1,7 +1,8 @@
-"""Nodes for programs that do not run trio.
+"""Nodes for applications that do not use trio.
 
-The node runs in a daemon thread of its own (`thread.py`), so that a program that computes or
-blocks is not taken for dead. Plain calls read and write its memory directly, in turns with that
-thread (`../owner.py`); what waits is carried out there. `host.py` has the calls that `BlockingNode`
-and `AsyncioNode` share, `process.py` what concerns the end and the forks of a program.
+The node runs in its own daemon thread (`thread.py`), so that an application that is computing or
+blocked is not declared failed. Synchronous calls access the node's memory directly, under a lock
+that they share with that thread (`../node_lock.py`). Calls that wait run in the node's thread.
+`base.py` has the methods common to `BlockingNode` and `AsyncioNode`, and `process.py` handles
+process exit and forks.
 """

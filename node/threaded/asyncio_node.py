@@ -1,4 +1,4 @@
-"""`AsyncioNode`: a member for programs that run asyncio."""
+"""`AsyncioNode`: a cluster member for asyncio applications."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from coterie.node.coordination.handles import runtime_of
 from coterie.node.coordination.leadership import Candidate, Term, lost_error
 from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
-from coterie.node.coordination.rate_limiters import ExactShare
+from coterie.node.coordination.rate_limiters import ExactLimiterBase
 from coterie.node.coordination.sharded import PAGES, TIMEOUT, Key, ShardedMap
 from coterie.node.discovery.instances import Instance
 from coterie.node.discovery.registry import Services
@@ -28,33 +28,36 @@ from coterie.node.messaging import Answerer, Broadcast, Question, Selection
 from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock
 from coterie.node.subscriptions import YET, Change, Lagged, Reader
-from coterie.node.threaded.base import Host, ReadsAnswers, ReadsChanges, broadcast_at_once
+from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, broadcast_at_once
 
 T = TypeVar("T")
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def waits(
+def awaitable(
     method: Callable[Concatenate[Node, P], Awaitable[R]],
 ) -> Callable[Concatenate[AsyncioNode, P], Coroutine[Any, Any, R]]:
-    """The same call, awaited under asyncio."""
+    """Wrap an async method of `Node` so that it can be awaited under asyncio."""
 
     @wraps(method)
-    async def call(self: AsyncioNode, /, *args: P.args, **named: P.kwargs) -> R:
-        own: Callable[P, Awaitable[R]] = getattr(self._node, method.__name__)  # perhaps traced
-        return await self._wait(partial(own, *args, **named))
+    async def call(self: AsyncioNode, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        # Look the method up on the instance, because tracing may have replaced it.
+        bound: Callable[P, Awaitable[R]] = getattr(self._node, method.__name__)
+        return await self._wait(partial(bound, *args, **kwargs))
 
     return call
 
 
-class AsyncioNode(Host):
-    """A member of the cluster, inside `async with AsyncioNode(config) as node`, or from
-    `await node.start()` on until `await node.close()` or the end of the program.
+class AsyncioNode(ThreadedNodeBase):
+    """A cluster member for asyncio applications.
 
-    It has the calls of `Node`; those that wait are awaited. A call whose task is cancelled is given
-    up, and the node goes on. The node has a thread of its own, so that an event loop that is
-    blocked does not look dead to other members.
+    Use it as `async with AsyncioNode(config) as node`, or call `await node.start()`. It then runs
+    until `await node.close()` or until the process exits.
+
+    It has the same methods as `Node`. Cancelling a task cancels its call, and the node keeps
+    running. The node has its own thread, so other members do not declare it failed when the event
+    loop is blocked.
     """
 
     START = "async with AsyncioNode(config) as node, or await node.start()"
@@ -62,20 +65,23 @@ class AsyncioNode(Host):
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self.services = AsyncioServices(lambda: self._runtime)
-        """What the processes of the cluster offer, and where."""
+        """The service registry: register local services and discover those of the cluster."""
         self.keys = AsyncioKeys(self)
-        """The secrets with which members get into the cluster."""
+        """The cluster's keyring, for rotating the secret."""
 
-    # Start and end.
+    # Lifecycle.
 
     async def start(self) -> Self:
-        """Start the node, and return it when it runs. `StartError` when a port or directory cannot
-        be used.
+        """Start the node, and return it once it is running.
+
+        Raises:
+            StartError: A port or a directory cannot be used.
         """
         self._loop = running_loop()
-        thread = self._begin()
+        thread = self._start_thread()
         started = asyncio.wrap_future(thread.started)
-        started.add_done_callback(asyncio.Future.exception)  # seen, also if this task is cancelled
+        # Retrieve any exception, so that asyncio does not log it if this task is cancelled.
+        started.add_done_callback(asyncio.Future.exception)
         try:
             await asyncio.shield(started)
         except BaseException:
@@ -84,9 +90,7 @@ class AsyncioNode(Host):
         return self
 
     async def close(self) -> None:
-        """Leave the cluster and end the node. Raises the error by which the node has ended before,
-        if there was one.
-        """
+        """Leave the cluster and stop the node. If the node has already failed, raise its error."""
         await self.__aexit__(None, None, None)
 
     async def __aenter__(self) -> Self:
@@ -96,107 +100,119 @@ class AsyncioNode(Host):
         if self._thread is not None:
             self._thread.stop()
             await asyncio.shield(asyncio.wrap_future(self._thread.exited))
-            self._tell_failure(error)
+            self._raise_failure(error)
 
     def __enter__(self) -> Never:
-        remedy = "`async with`, or a BlockingNode with `with`"
+        remedy = "use `async with`, or use `with` on a BlockingNode"
         raise NodeError("an AsyncioNode is for programs that run asyncio", remedy=remedy)
 
     def __exit__(self, *_: object) -> None:
-        """Never reached."""
+        """Do nothing; `__enter__` always raises."""
 
-    leave = waits(Node.leave)
+    leave = awaitable(Node.leave)
 
-    # Data and members.
+    # Data and membership.
 
-    sync = waits(Node.sync)
-    join = waits(Node.join)
-    reachability = waits(Node.reachability)
-    verify = waits(Node.verify)
-    erase = waits(Node.erase)
-    expel = waits(Node.expel)
-    backup = waits(Node.backup)
-    restore = waits(Node.restore)
+    sync = awaitable(Node.sync)
+    join = awaitable(Node.join)
+    reachability = awaitable(Node.reachability)
+    verify = awaitable(Node.verify)
+    erase = awaitable(Node.erase)
+    expel = awaitable(Node.expel)
+    backup = awaitable(Node.backup)
+    restore = awaitable(Node.restore)
 
     def watch(self, prefix: str = "", *, since: str | None = None) -> AsyncioWatch:
-        """Iterate over changes of the values whose names start with `prefix`: see `Node.watch`."""
+        """Iterate over changes to the values whose names start with `prefix`. See `Node.watch`."""
         return AsyncioWatch(self._door, self._door.call(self._node.watch, prefix, since=since))
 
     def events(self) -> AsyncioReader[MemberEvent | Lagged]:
-        """Iterate over membership events: see `Node.events`."""
+        """Iterate over membership events. See `Node.events`."""
         return AsyncioReader(self._door, self._door.call(self._node.events))
 
     def quorum_changes(self) -> AsyncioReader[QuorumView]:
-        """Iterate over the quorum view: see `Node.quorum_changes`."""
+        """Iterate over the states of the quorum view. See `Node.quorum_changes`."""
         return AsyncioReader(self._door, self._door.call(self._node.quorum_changes))
 
-    # Who is present, who owns a key, and who leads.
+    # Coordination.
 
     def presence(self, topic: str) -> AsyncioPresence:
-        """Who is here: entries that belong to a member, and vanish with it."""
+        """Return the presence set for `topic`. See `Node.presence`."""
         return AsyncioPresence(lambda: self._runtime, topic)
 
     def owner_changes(
         self, keys: Iterable[Any], *, where: Selection = None, weights: str = ""
     ) -> AsyncioReader[OwnerChanged]:
-        """Iterate over the owners of some keys: see `Node.owner_changes`."""
+        """Iterate over the owners of `keys` as they change. See `Node.owner_changes`."""
         reader = self._door.call(self._node.owner_changes, keys, where=where, weights=weights)
         return AsyncioReader(self._door, reader)
 
     @asynccontextmanager
     async def leadership(self, name: str, *, majority: bool = False) -> AsyncIterator[Term]:
-        """Do what only one member should, in `async with node.leadership(name) as term`.
+        """Take part in a leader election: `async with node.leadership(name) as term`.
 
-        The block begins when this member leads: one of those that ask for it. When it does not any
-        more, the block is cancelled, and ends with `LeadershipLost`. While members do not see each
-        other, and for a moment after that, more than one can lead. With `majority`, only a member
-        that sees more than half of `Config.expected` leads, which has to have names then.
+        The block starts when this member is elected from among the candidates. Leadership is
+        advisory: there can be several leaders during a partition and briefly after it.
+
+        Args:
+            name: The name of the election.
+            majority: Lead only while more than half of `Config.expected` are visible. That setting
+                must then list the members by name.
+
+        Raises:
+            LeadershipLost: This member stopped being the leader, and the block was cancelled.
         """
         loop, scope = running_loop(), asyncio.timeout(None)
 
-        def lose() -> None:
-            with suppress(RuntimeError):  # the block has ended
+        def cancel_block() -> None:
+            # The block may already have ended.
+            with suppress(RuntimeError):
                 scope.reschedule(loop.time())
 
-        def tell() -> None:
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(lose)
+        def on_lost() -> None:
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(cancel_block)
 
-        candidate = self._running().call(Candidate, self._node, name, majority=majority, lost=tell)
+        candidate = self._require_thread().call(
+            Candidate, self._node, name, majority=majority, lost=on_lost
+        )
         try:
-            async with scope:  # cancels the block, and no more than that
+            # `asyncio.timeout` cancels only the block, and restores the task's cancellation count.
+            async with scope:
                 yield await self._wait(candidate.elected)
         except TimeoutError:
             if not scope.expired():
                 raise
         finally:
-            with suppress(NodeClosed):  # then others lead already
-                self._running().call(candidate.resign)
-        if scope.expired():  # also when the block has ended all the same
+            # A node that has left has already given up its leadership.
+            with suppress(NodeClosed):
+                self._require_thread().call(candidate.resign)
+        # Raise even if the block suppressed the cancellation or finished before it arrived.
+        if scope.expired():
             raise lost_error(name, candidate.why)
 
     def exact_limiter(self, name: str, *, rate: int, per: float) -> AsyncioExactLimiter:
-        """The same as `limiter`, but never more than `rate`: in no partition, and whatever crashes.
-        Its `hit` is awaited, because it may have to ask others. `Config.expected` has to name all
-        members, and more than half of them have to run.
+        """Return a rate limiter that never exceeds `rate`. See `Node.exact_limiter`.
+
+        `Config.expected` must list all members by name, and a majority must be running.
         """
         return AsyncioExactLimiter(self, name, rate, per)
 
     def sharded(self, name: str) -> AsyncioShardedMap:
-        """A map of which a few members hold each entry: see `Node.sharded`."""
+        """Return the sharded map `name`. See `Node.sharded`."""
         return AsyncioShardedMap(self, name)
 
-    # Messages.
+    # Messaging.
 
     async def broadcast(self, topic: str, payload: Any = None) -> None:
-        """Send an event to all members: see `Node.broadcast`."""
+        """Send a user event to all members. See `Node.broadcast`."""
         if broadcast_at_once(self, topic, payload):
             await asyncio.sleep(0)
         else:
             await self._wait(partial(self._node.broadcast, topic, payload))
 
     def broadcasts(self, topic: str | None = None) -> AsyncioReader[Broadcast | Lagged]:
-        """Iterate over the events of a topic, or of all: see `Node.broadcasts`."""
+        """Iterate over the user events of `topic`, or of all topics. See `Node.broadcasts`."""
         return AsyncioReader(self._door, self._door.call(self._node.broadcasts, topic))
 
     async def query(
@@ -208,61 +224,66 @@ class AsyncioNode(Host):
         where: Selection = None,
         relays: int = 0,
     ) -> AsyncioAnswers:
-        """Ask members, and iterate over their answers: see `Node.query`."""
-        ask = partial(self._node.query, topic, payload, timeout=timeout, where=where, relays=relays)
-        return AsyncioAnswers(self._door, await self._wait(ask))
+        """Send a query, and return an iterator over the responses. See `Node.query`."""
+        send = partial(
+            self._node.query, topic, payload, timeout=timeout, where=where, relays=relays
+        )
+        return AsyncioAnswers(self._door, await self._wait(send))
 
     def answer(self, topic: str, function: Answerer | None) -> None:
-        """Answer the queries about a topic with a function, plain or async, which runs in this
-        node's event loop. It is called with a `Question` and returns the answer. It replaces an
-        earlier one; None removes that.
+        """Set the handler for queries about `topic`, or pass None to remove it.
+
+        `function` receives a `Question` and returns the response. It may be async, and it runs in
+        the event loop that started this node.
         """
         if not callable(function):
-            self._running().call(self._node.answer, topic, function)
+            self._require_thread().call(self._node.answer, topic, function)
             return
 
-        async def ask(question: Question) -> Any:
+        async def run_handler(question: Question) -> Any:
             answer = function(question)
             return await answer if inspect.isawaitable(answer) else answer
 
         async def answer(question: Question) -> Any:
-            asked = ask(question)
+            coroutine = run_handler(question)
             try:
-                future = asyncio.run_coroutine_threadsafe(asked, self._loop)
-            except RuntimeError:  # the loop is closed
-                asked.close()
+                future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            except RuntimeError:  # The loop is closed.
+                coroutine.close()
                 raise
             try:
                 return await result_of(future)
             finally:
-                future.cancel()  # the question's time is up, unless it is done
+                # Stop the handler if the query has timed out. This has no effect on a finished
+                # handler.
+                future.cancel()
 
-        self._running().call(self._node.answer, topic, answer)
+        self._require_thread().call(self._node.answer, topic, answer)
 
     async def _wait(self, call: Callable[[], Awaitable[T]]) -> T:
-        """The result of a call that waits in the node's thread."""
+        """Run the async function `call` in the node's thread, and return its result."""
         running_loop()
-        return await asyncio.wrap_future(self._running().submit(call))
+        return await asyncio.wrap_future(self._require_thread().submit(call))
 
 
 def running_loop() -> asyncio.AbstractEventLoop:
-    """The event loop of the calling task; `NodeError` when asyncio does not run it."""
+    """Return the running asyncio loop, or raise `NodeError` if there is none."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
         raise NodeError(
-            "an AsyncioNode is awaited under asyncio, and asyncio does not run here",
-            remedy="asyncio.run(main()), or a Node under trio",
+            "an AsyncioNode must be awaited under asyncio, but no asyncio loop is running",
+            remedy="call asyncio.run(main()), or use a Node under trio",
         ) from None
 
 
 class AsyncioReader(Generic[T]):
-    """Iterates over the items of a subscription. Several tasks may share one; each item goes to one
-    of them.
+    """Iterates over a subscription. Several tasks may share it; each item goes to exactly one
+    task.
     """
 
-    def __init__(self, door: SharedNodeLock, reader: Reader[T]) -> None:
-        self._door = door
+    def __init__(self, lock: SharedNodeLock, reader: Reader[T]) -> None:
+        self._door = lock
         self._reader = reader
 
     def __aiter__(self) -> Self:
@@ -270,70 +291,69 @@ class AsyncioReader(Generic[T]):
 
     async def __anext__(self) -> T:
         loop = running_loop()
-        await asyncio.sleep(0)  # a reader that always has items lets other tasks run
+        # Yield to other tasks even if an item is always available.
+        await asyncio.sleep(0)
         while True:
-            news = asyncio.Event()
+            ready = asyncio.Event()
 
-            def wake(news: asyncio.Event = news) -> None:
-                with suppress(RuntimeError):  # the loop is closed
-                    loop.call_soon_threadsafe(news.set)
+            def wake(ready: asyncio.Event = ready) -> None:
+                with suppress(RuntimeError):  # The loop is closed.
+                    loop.call_soon_threadsafe(ready.set)
 
             item = self._door.read(Reader.poll_or_call, self._reader, (wake,))
             if item is not YET:
                 return item  # type: ignore[no-any-return]
             try:
-                await news.wait()
+                await ready.wait()
             finally:
-                self._door.call(self._reader.news.forget, wake)
+                self._door.call(self._reader.news.remove_callback, wake)
 
 
-class AsyncioExactLimiter(ExactShare):
-    """Limits how often something happens, and never lets more through: see `ExactLimiter`."""
+class AsyncioExactLimiter(ExactLimiterBase):
+    """A rate limiter that never exceeds its rate. See `ExactLimiter`."""
 
-    def __init__(self, host: AsyncioNode, name: str, rate: int, per: float) -> None:
-        super().__init__(lambda: runtime_of(host), name, rate, per)
-        self._host = host
+    def __init__(self, node: AsyncioNode, name: str, rate: int, per: float) -> None:
+        super().__init__(lambda: runtime_of(node), name, rate, per)
+        self._owner = node
 
     async def hit(self, key: Any = "", n: int = 1, *, timeout: float = 1.0) -> bool:
-        """Whether this may happen now, `n` times. False when no member that answers within
-        `timeout` seconds has anything left.
-        """
-        taken = self._take(key, n)
-        if taken is None:
-            return await self._host._wait(partial(self._ask, key, n, timeout))
-        return taken
+        """Try to consume `n` units of the quota for `key`. See `ExactLimiter.hit`."""
+        admitted = self._take_local(key, n)
+        if admitted is None:
+            return await self._owner._wait(partial(self._borrow, key, n, timeout))
+        return admitted
 
 
 class AsyncioPresence(Presence):
-    """The entries of one topic: see `Presence`."""
+    """The presence set of a topic. See `Presence`."""
 
     _door: SharedNodeLock
 
     def watch(self) -> AsyncioReader[Arrived | Departed]:  # type: ignore[override]
-        """Iterate over arrivals and departures, beginning with the entries that are present, until
-        the node has left.
+        """Iterate over arrivals and departures, starting with the current entries, until the node
+        leaves.
         """
         return AsyncioReader(self._door, super().watch())
 
 
 class AsyncioShardedMap:
-    """A map of which a few members hold each entry: see `ShardedMap`."""
+    """A map whose entries are each stored on a few members. See `ShardedMap`."""
 
-    def __init__(self, host: AsyncioNode, name: str) -> None:
-        self._host = host
-        self._map = ShardedMap(lambda: runtime_of(host), name)
+    def __init__(self, node: AsyncioNode, name: str) -> None:
+        self._owner = node
+        self._map = ShardedMap(lambda: runtime_of(node), name)
         self.name = name
 
     async def put(self, key: Key, value: Any, ttl: float | None = None) -> None:
-        """Set one entry: see `ShardedMap.put`."""
-        await self._host._wait(partial(self._map.write, key, value, ttl, TIMEOUT))
+        """Set an entry. See `ShardedMap.put`."""
+        await self._owner._wait(partial(self._map.write, key, value, ttl, TIMEOUT))
 
     async def delete(self, key: Key) -> None:
-        """Delete one entry, also where there is none."""
-        await self._host._wait(partial(self._map.remove, key, TIMEOUT))
+        """Delete an entry, if it exists."""
+        await self._owner._wait(partial(self._map.remove, key, TIMEOUT))
 
     async def get(self, key: Key, default: Any = None) -> Any:
-        """The value of a key: see `ShardedMap.get`."""
+        """Return the value of `key`, or `default`. See `ShardedMap.get`."""
         found = self._map.here(key)
         if found is YET:
             found = (await self.get_many([key])).get(key, YET)
@@ -342,33 +362,33 @@ class AsyncioShardedMap:
         return default if found is YET or found is DELETED else found
 
     async def get_many(self, keys: Iterable[Key]) -> dict[Key, Any]:
-        """The values of those keys that have one."""
-        return await self._host._wait(partial(self._map.fetch, [*keys], TIMEOUT))
+        """Return the values of `keys`, omitting the keys that do not exist."""
+        return await self._owner._wait(partial(self._map.fetch, [*keys], TIMEOUT))
 
     async def items(self) -> AsyncIterator[tuple[Key, Any]]:
-        """Iterate over all entries, in no order."""
+        """Iterate over all entries, in no particular order."""
         for page in PAGES:
-            for _, key, value in await self._host._wait(partial(self._map.listed, page, TIMEOUT)):
+            for _, key, value in await self._owner._wait(partial(self._map.listed, page, TIMEOUT)):
                 yield key, value
 
     def holders(self, key: Key) -> list[str]:
-        """The names of the members with a whole copy: see `ShardedMap.holders`."""
+        """Return the members that have a complete replica of `key`. See `ShardedMap.holders`."""
         return self._map.holders(key)
 
 
 class AsyncioKeys:
-    """The secrets with which members get into the cluster: see `Keys`."""
+    """The cluster's keyring. See `Keys`."""
 
     def __init__(self, node: AsyncioNode) -> None:
-        self._host = node
+        self._owner = node
 
     async def list(self) -> builtins.list[Secret]:
-        """The valid secrets."""
-        return await self._host._wait(self._host._node.keys.list)
+        """Return the valid secrets."""
+        return await self._owner._wait(self._owner._node.keys.list)
 
     async def add(self, secret: str | bytes, *, timeout: float = CONFIRMED) -> str:
-        """Let in whoever has this secret, too: see `Keys.add`."""
-        return await self._host._wait(partial(self._host._node.keys.add, secret, timeout=timeout))
+        """Add `secret` to the keyring, and return its id. See `Keys.add`."""
+        return await self._owner._wait(partial(self._owner._node.keys.add, secret, timeout=timeout))
 
     async def remove(
         self,
@@ -377,26 +397,26 @@ class AsyncioKeys:
         *,
         timeout: float = CONFIRMED,
     ) -> None:
-        """Let nobody in with the secret of this id any more: see `Keys.remove`."""
-        remove = self._host._node.keys.remove
-        await self._host._wait(partial(remove, id, force=force, timeout=timeout))
+        """Remove a secret from the keyring. See `Keys.remove`."""
+        remove = self._owner._node.keys.remove
+        await self._owner._wait(partial(remove, id, force=force, timeout=timeout))
 
 
 class AsyncioServices(Services):
-    """What the processes of the cluster offer, and where: see `Services`."""
+    """The service registry. See `Services`."""
 
     _door: SharedNodeLock
 
     def watch(self, name: str) -> AsyncioReader[list[Instance]]:  # type: ignore[override]
-        """Iterate over the instances of a service: all that there are, first as they are now, and
-        then after each change, until the node has left. A slow reader gets the latest.
+        """Iterate over the instance list of the service `name` as it changes. See
+        `Services.watch`.
         """
         return AsyncioReader(self._door, super().watch(name))
 
 
-class AsyncioWatch(ReadsChanges, AsyncioReader[Change]):
-    """Iterates over changes."""
+class AsyncioWatch(WatchMixin, AsyncioReader[Change]):
+    """Iterates over the changes to watched values."""
 
 
-class AsyncioAnswers(ReadsAnswers, AsyncioReader[QueryAnswered]):
-    """Iterates over the answers to one query, as they arrive: `responder` and `payload`."""
+class AsyncioAnswers(AnswersMixin, AsyncioReader[QueryAnswered]):
+    """Iterates over the responses to a query as they arrive. See `Answers`."""

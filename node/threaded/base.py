@@ -1,7 +1,6 @@
-"""The calls that `BlockingNode` and `AsyncioNode` share: all that do not wait.
+"""The methods that `BlockingNode` and `AsyncioNode` share, which are the methods that do not wait.
 
-Most read or write the node's memory in the thread that calls, in turn with the node's own thread.
-The rare ones that also send something are carried out there.
+They run in the calling thread and access the node's memory while holding its lock.
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 from coterie.crdt import CrdtError, NamedValues, Replicated
 from coterie.gossip import Address, QuorumView
 from coterie.gossip.effects import Readiness
-from coterie.node.batches import batch_in_turn
+from coterie.node.batches import threaded_batch
 from coterie.node.config import Config, checked_config
 from coterie.node.coordination.cache import Cache
 from coterie.node.coordination.handles import runtime_of
 from coterie.node.coordination.rate_limiters import Limiter
 from coterie.node.errors import NodeClosed, NodeError
-from coterie.node.messaging import Answers, Broadcast, Listener, Selection
+from coterie.node.messaging import Answers, Broadcast, BroadcastListener, Selection
 from coterie.node.node import Node, node_for
 from coterie.node.node_lock import SharedNodeLock
 from coterie.node.subscriptions import Reader, Watcher
@@ -35,90 +34,99 @@ T = TypeVar("T", bound=Replicated)
 K = TypeVar("K")
 
 
-def in_turn(method: Callable[Concatenate[Node, P], R]) -> Callable[Concatenate[Host, P], R]:
-    """The same call in the calling thread, in turn with the node's own."""
+def locked(
+    method: Callable[Concatenate[Node, P], R],
+) -> Callable[Concatenate[ThreadedNodeBase, P], R]:
+    """Wrap a method of `Node` so that it runs in the calling thread, under the node's lock."""
 
     @wraps(method)
-    def call(self: Host, /, *args: P.args, **named: P.kwargs) -> R:
-        return self._door.call(method, self._node, *args, **named)
+    def call(self: ThreadedNodeBase, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self._door.call(method, self._node, *args, **kwargs)
 
     return call
 
 
-class Host(NamedValues):
-    """A node in a thread of its own."""
+class ThreadedNodeBase(NamedValues):
+    """A node that runs in its own thread. It delegates to a `Node`, which is replaced for each
+    run.
+    """
 
     START: ClassVar[str]
-    """What to try when the node was not started."""
+    """How to start the node, for error messages."""
 
     def __init__(self, config: Config) -> None:
-        process.refuse_green_threads()
+        process.reject_green_threads()
         self.config = checked_config(config, type(self).__name__)
         self._door = SharedNodeLock()
         self._use_runtime(ThreadedRuntime(config, self.START, self._door))
         self._thread: NodeThread | None = None
         self.tags = Tags(lambda: self._runtime)
-        """The tags that other members see beside the name; to be read and changed."""
+        """This member's tags: a mutable mapping that all other members can see."""
 
     def _use_runtime(self, runtime: ThreadedRuntime) -> None:
         self._runtime, self._node = runtime, node_for(runtime)
 
-    # Start and end.
+    # Lifecycle.
 
-    def _begin(self) -> NodeThread:
-        """Start the thread. The node runs when its `started` is done."""
-        process.refuse_second(self)
-        with self._door.mutex:  # of several threads that start it at once, the first one does
-            if self._runs:
-                why = "a node can be started again after it has ended"
-                what = f"the node {self.name!r} runs already"
-                raise NodeError(what, why=why, remedy="another one")
-            process.refuse_uwsgi_without_threads()
-            # Also where this process was forked while its parent started the node.
+    def _start_thread(self) -> NodeThread:
+        """Start the node's thread. The node is running once the thread's `started` future
+        completes.
+        """
+        process.reject_duplicate_node(self)
+        # If several threads start the node concurrently, the first thread wins.
+        with self._door.mutex:
+            if self._is_thread_alive:
+                why = "a node can only be restarted after it has stopped"
+                what = f"the node {self.name!r} is already running"
+                raise NodeError(what, why=why, remedy="create another node")
+            process.check_uwsgi_options()
+            # A used runtime cannot be reused. That includes a runtime that the parent was still
+            # starting when this process was forked.
             if self._node.phase != "new" or self._runtime.is_running:
                 self._use_runtime(self._runtime.successor(self.config))
-            process.expect_end(self)
+            process.leave_at_exit(self)
             self._thread = NodeThread(self._node, self._runtime, self)
             return self._thread
 
     @property
-    def _runs(self) -> bool:
-        """Whether the thread has not ended."""
+    def _is_thread_alive(self) -> bool:
         return self._thread is not None and not self._thread.exited.done()
 
-    def _running(self) -> NodeThread:
+    def _require_thread(self) -> NodeThread:
         if self._thread is None:
-            with self._door.turn:  # a forked child is refused, or goes on with its own node
+            # In a forked child, taking the lock either raises or starts the child's own node.
+            with self._door.turn:
                 pass
         if self._thread is None:
             raise NodeClosed("the node was not started", remedy=self.START)
         return self._thread
 
     def stop(self) -> None:
-        """Begin to leave."""
+        """Start leaving the cluster, without waiting."""
         if self._thread is not None:
             self._thread.stop()
 
     def wait_for_end(self, timeout: float) -> None:
-        """Return when the node has ended, or after so many seconds and its `handover`."""
+        """Wait for the node to stop, for at most `timeout` seconds plus the `handover` setting."""
         if self._thread is not None:
             with suppress(TimeoutError):
                 self._thread.exited.result(timeout + self.config.handover)
 
     def in_forked_child(self) -> None:
-        """This is a forked child of the process in which the node runs."""
+        """Forget the parent's thread. The fork handler calls this in the child process."""
         self._thread = None
 
-    def _tell_failure(self, error: BaseException | None) -> None:
-        """Raise the failure of the node at the end of a block, unless that ends with another error,
-        of which it is not the cause.
+    def _raise_failure(self, error: BaseException | None) -> None:
+        """Raise the error that stopped the node, if any, at the end of a `with` block.
+
+        If the block itself raised an unrelated `error`, that error propagates instead.
         """
         if self._thread is None or self._thread.failure in (None, error):
             return
         if error is None or isinstance(error, NodeError | CrdtError):
             raise self._thread.closed_error()
 
-    # Calls.
+    # Methods that do not wait.
 
     @property
     def name(self) -> str:
@@ -127,156 +135,173 @@ class Host(NamedValues):
 
     @property
     def phase(self) -> str:
-        """One of new, running, leaving, left."""
+        """The lifecycle phase: "new", "running", "leaving" or "left"."""
         return self._node.phase
 
     @property
     def id(self) -> str:
-        """This member's id, hex."""
+        """This member's id, in hexadecimal."""
         return self._node.id
 
     @property
     def address(self) -> Address:
-        """The address at which other members reach this one."""
+        """The address at which other members reach this member."""
         return self._node.address
 
     @property
     def quorum(self) -> QuorumView:
-        """Whether most of the expected members are present, as seen from here; this is advice."""
+        """Whether this member sees a majority of the expected members. See `Node.quorum`."""
         with self._door.held():
             return self._node.quorum
 
     @property
     def readiness(self) -> Readiness:
-        """Whether this node can be relied on, and if not, what is missing."""
+        """Whether this node is ready to serve, and if not, the reason. See `Node.readiness`."""
         with self._door.held():
             return self._node.readiness
 
     def open_value(self, name: str, kind: type[T]) -> T:
-        """The live value of this name; `CrdtError` when the name has another type."""
-        door = self._door
-        queued = door.busy and door.queue()
-        with door.turn:
+        """Return the live replicated value `name`. Raises `CrdtError` if it has another type."""
+        # This is on the path of most reads and writes, so it inlines `SharedNodeLock.call`.
+        lock = self._door
+        queued = lock.busy and lock.queue()
+        with lock.turn:
             if queued:
-                door.served()
+                lock.served()
             return self._node.open_value(name, kind)
 
     def batch(self) -> AbstractContextManager[None]:
-        """Let the changes in a `with` block happen as one: see `Node.batch`. The node and all other
-        threads that use it wait until the block ends, so it must be short.
-        """
-        return batch_in_turn(self._door, lambda: self._runtime.active_peer().store)
+        """Apply the writes in a `with` block atomically. See `Node.batch`.
 
-    owner = in_turn(Node.owner)
-    owners = in_turn(Node.owners)
-    leader = in_turn(Node.leader)
-    pick = in_turn(Node.pick)
+        The node and all other threads that use it are blocked until the block ends, so keep it
+        short.
+        """
+        return threaded_batch(self._door, lambda: self._runtime.active_peer().store)
+
+    owner = locked(Node.owner)
+    owners = locked(Node.owners)
+    leader = locked(Node.leader)
+    pick = locked(Node.pick)
 
     def mine(self, keys: Iterable[K], *, where: Selection = None, weights: str = "") -> list[K]:
-        """Those of the keys that belong to this member."""
-        rest, mine = iter(keys), list[K]()
-        while some := list(islice(rest, KEYS)):
-            mine += self._door.call(self._node.mine, some, where=where, weights=weights)
+        """Return the `keys` that this member owns. See `Node.mine`."""
+        remaining, mine = iter(keys), list[K]()
+        while chunk := list(islice(remaining, OWNER_LOOKUPS_PER_LOCK)):
+            mine += self._door.call(self._node.mine, chunk, where=where, weights=weights)
         return mine
 
     def limiter(self, name: str, *, rate: int, per: float) -> Limiter:
-        """Limit how often something happens at all members together: see `Node.limiter`."""
+        """Return an approximate, cluster-wide rate limiter. See `Node.limiter`."""
         return Limiter(lambda: self._runtime, name, rate, per)
 
     def cache(self, group: str, *, size: int | None = None, ttl: float | None = None) -> Cache:
-        """A dictionary of this process, whose values all members can invalidate: see `Node`."""
+        """Return a process-local cache whose entries any member can invalidate. See
+        `Node.cache`.
+        """
         return Cache(lambda: self._runtime, self._runtime.caches, group, size, ttl)
 
     def drop(self, name: str) -> None:
-        """Remove everything under a name that was seen here, whatever its type; `KeyError` when
-        there is nothing. A large value goes in steps, between which the node works.
+        """Remove everything that this member has seen under `name`, whatever its type.
+
+        A large value is removed in slices, and the node keeps working between them.
+
+        Raises:
+            KeyError: `name` does not exist.
         """
         while self._door.call(self._runtime.drop_slice, name):
             pass
         self._door.call(self._node.drop, name)
 
-    expire = in_turn(Node.expire)
-    members = in_turn(Node.members)
-    names = in_turn(Node.names)
-    digest = in_turn(Node.digest)
-    converged = in_turn(Node.converged)
-    rtt = in_turn(Node.rtt)
-    statistics = in_turn(Node.statistics)
-    shards = in_turn(Node.shards)
+    expire = locked(Node.expire)
+    members = locked(Node.members)
+    names = locked(Node.names)
+    digest = locked(Node.digest)
+    converged = locked(Node.converged)
+    rtt = locked(Node.rtt)
+    statistics = locked(Node.statistics)
+    shards = locked(Node.shards)
 
     def why(self, name: str) -> list[dict[str, Any]]:
-        """The suspicions of a member that are known here, the latest first: see `Node.why`."""
+        """Return the known suspicions of the member `name`, newest first. See `Node.why`."""
         with self._door.held():
             self._runtime.active_peer()
             return self._node.why(name)
 
-    force_leave = in_turn(Node.force_leave)
-    block = in_turn(Node.block)
+    force_leave = locked(Node.force_leave)
+    block = locked(Node.block)
 
 
-KEYS = 256
-"""Keys whose owners are looked up in one turn: it takes a millisecond."""
+OWNER_LOOKUPS_PER_LOCK = 256
+"""How many keys `mine` looks up before it releases the lock. This takes about a millisecond."""
 
 
-@in_turn
+@locked
 def broadcast_at_once(node: Node, topic: str, payload: Any) -> bool:
-    """Send an event in the turn of any thread; False while there is no room. So a thread that sends
-    many need not wait for the node's thread each time.
+    """Send an event from the calling thread if flow control allows it, and return whether it did.
+
+    This spares a thread that sends many events from waiting for the node's thread each time.
     """
     runtime = runtime_of(node)
-    sent = runtime.messaging.broadcast_at_once(topic, payload, runtime.now())
+    sent = runtime.messaging.try_broadcast(topic, payload, runtime.now())
     if sent:
         runtime.mark_changed()
     return sent
 
 
-def listen(host: Host, topic: str, hear: Callable[[Broadcast], None]) -> Listener:
-    """Call a function in the node's thread with each event of a topic, and each loss, for as long
-    as the result is kept. It returns at once, raises nothing, and may `say`.
+def listen(
+    node: ThreadedNodeBase, topic: str, on_event: Callable[[Broadcast], None]
+) -> BroadcastListener:
+    """Call `on_event` in the node's thread for each event of `topic` and each report of lost
+    events.
+
+    The subscription lasts as long as the caller keeps the returned listener. `on_event` must not
+    block or raise. It can send events with `say`.
     """
-    listener = Listener(topic, hear)
-    runtime = runtime_of(host)
+    listener = BroadcastListener(topic, on_event)
+    runtime = runtime_of(node)
     with runtime.lock.held():
         runtime.active_peer()
         runtime.messaging.readers.add(listener)
     return listener
 
 
-def say(host: Host, topic: str, payload: Any) -> None:
-    """Send an event from within the function of a listener, as soon as there is room."""
+def say(node: ThreadedNodeBase, topic: str, payload: Any) -> None:
+    """Send an event from a listener's callback, as soon as flow control allows it."""
     with suppress(NodeClosed):
-        if not broadcast_at_once(host, topic, payload):
-            runtime_of(host).messaging.broadcast_soon(topic, payload)
+        if not broadcast_at_once(node, topic, payload):
+            runtime_of(node).messaging.broadcast_soon(topic, payload)
 
 
-class ReadsChanges:
-    """What the iterators over changes share."""
+class WatchMixin:
+    """The properties of `Watcher`, for the iterators of the threaded nodes."""
 
     _door: SharedNodeLock
     _reader: Reader[Any]
 
     @property
     def position(self) -> str:
-        """Where this reader is: `watch(since=…)` goes on there."""
+        """A token with which `watch(since=…)` resumes from here."""
         assert isinstance(self._reader, Watcher)
         with self._door.held():
             return self._reader.position
 
     @property
     def caught_up(self) -> bool:
-        """Whether everything was told: then what was read so far is a state of the member."""
+        """Whether all changes have been read, so that they add up to a state that the member
+        had.
+        """
         assert isinstance(self._reader, Watcher)
         with self._door.held():
             return self._reader.caught_up
 
 
-class ReadsAnswers:
-    """What the iterators over answers share."""
+class AnswersMixin:
+    """The properties of `Answers`, for the iterators of the threaded nodes."""
 
     _reader: Reader[Any]
 
     @property
     def silent(self) -> tuple[str, ...]:
-        """The members that did not answer; known when the iteration has ended."""
+        """The members that did not respond. It is set when the iteration ends."""
         assert isinstance(self._reader, Answers)
         return self._reader.silent

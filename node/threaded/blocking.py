@@ -1,4 +1,4 @@
-"""`BlockingNode`: a member for programs without an event loop, called from any thread."""
+"""`BlockingNode`: a cluster member for applications without an event loop. It is thread-safe."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from coterie.node.coordination.handles import runtime_of
 from coterie.node.coordination.leadership import Candidate, Term
 from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
-from coterie.node.coordination.rate_limiters import ExactShare
+from coterie.node.coordination.rate_limiters import ExactLimiterBase
 from coterie.node.coordination.sharded import PAGES, TIMEOUT, Key, ShardedMap
 from coterie.node.discovery.instances import Instance
 from coterie.node.discovery.registry import Services
@@ -34,9 +34,9 @@ from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock, nested_call_error
 from coterie.node.real_clock import monotonic
 from coterie.node.subscriptions import YET, Change, Lagged, Nothing, Reader
-from coterie.node.threaded.base import Host, ReadsAnswers, ReadsChanges, broadcast_at_once
+from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, broadcast_at_once
 from coterie.node.threaded.forks import Siblings
-from coterie.node.threaded.process import expect_end
+from coterie.node.threaded.process import leave_at_exit
 
 log = logging.getLogger("coterie")
 
@@ -44,32 +44,45 @@ T = TypeVar("T")
 P = ParamSpec("P")
 R = TypeVar("R")
 
-REJOIN_AFTER = 0.1
-"""Seconds after a fork until the child's node starts, unless a call comes first: a process that
-only starts another program has done so by then."""
+REJOIN_DELAY_SECONDS = 0.1
+"""Delay between a fork and the start of the child's node, unless a call comes first. A child that
+only executes another program will have done so by then.
+"""
 
 
-def waits(
+def blocking(
     method: Callable[Concatenate[Node, P], Awaitable[R]],
 ) -> Callable[Concatenate[BlockingNode, P], R]:
-    """The same call, which blocks the calling thread. One that also takes `timeout` is written out
-    below: there is no type for that.
+    """Wrap an async method of `Node` so that it blocks the calling thread.
+
+    Wrappers that add a `timeout` parameter are written out, because `ParamSpec` cannot express
+    that.
     """
 
     @wraps(method)
-    def call(self: BlockingNode, /, *args: P.args, **named: P.kwargs) -> R:
-        own: Callable[P, Awaitable[R]] = getattr(self._node, method.__name__)  # perhaps traced
-        return self._wait(partial(own, *args, **named))
+    def call(self: BlockingNode, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        # Look the method up on the instance, because tracing may have replaced it.
+        bound: Callable[P, Awaitable[R]] = getattr(self._node, method.__name__)
+        return self._wait(partial(bound, *args, **kwargs))
 
     return call
 
 
-class BlockingNode(Host):
-    """A member of the cluster, inside `with BlockingNode(config) as node`, or from `start()` on
-    until `close()` or the end of the program.
+class BlockingNode(ThreadedNodeBase):
+    """A cluster member for applications without an event loop. Any thread may call it.
 
-    It has the calls of `Node`. Those that wait block the calling thread, at most for `timeout`
-    seconds: then they raise `TimeoutError`, and the node gives the call up.
+    Use it as `with BlockingNode(config) as node`, or call `start()`. It then runs until `close()`
+    or until the process exits.
+
+    It has the same methods as `Node`. Methods that wait block the calling thread for at most
+    `timeout` seconds, after which the call is cancelled and raises `TimeoutError`.
+
+    Args:
+        config: The node's settings.
+        after_fork: What happens in a child that is forked while the node is running. With "refuse",
+            every call raises `ForkedError`. With "rejoin", the child becomes a separate member
+            named `NAME-2`, `NAME-3` and so on, with its own subdirectory of `data_dir`. The
+            parent's node is unaffected in both cases.
     """
 
     START = "with BlockingNode(config) as node, or node.start()"
@@ -77,28 +90,26 @@ class BlockingNode(Host):
     def __init__(
         self, config: Config, *, after_fork: Literal["refuse", "rejoin"] = "refuse"
     ) -> None:
-        """In a process that is forked while the node runs, each call is a `ForkedError`; with
-        `after_fork="rejoin"` that process becomes a member of its own, called `NAME-2`, `NAME-3`
-        and so on, with its own part of `data_dir`. Its parent's node goes on in both cases.
-        """
         if after_fork not in ("refuse", "rejoin"):
-            raise ValueError(f'after_fork is "refuse" or "rejoin", not {after_fork!r}')
+            raise ValueError(f'after_fork must be "refuse" or "rejoin", got {after_fork!r}')
         super().__init__(config)
         self.services = BlockingServices(lambda: self._runtime)
-        """What the processes of the cluster offer, and where."""
+        """The service registry: register local services and discover those of the cluster."""
         self.keys = BlockingKeys(self)
-        """The secrets with which members get into the cluster."""
+        """The cluster's keyring, for rotating the secret."""
         self._siblings = Siblings() if after_fork == "rejoin" else None
         self._parent: Address | None = None
-        """The node through which a forked process joins."""
+        """The address of the node through which a forked child joins."""
 
-    # Start and end.
+    # Lifecycle.
 
     def start(self) -> Self:
-        """Start the node, and return it when it runs. `StartError` when a port or directory cannot
-        be used.
+        """Start the node, and return it once it is running.
+
+        Raises:
+            StartError: A port or a directory cannot be used.
         """
-        thread = self._begin()
+        thread = self._start_thread()
         try:
             thread.started.result()
         except BaseException:
@@ -107,18 +118,25 @@ class BlockingNode(Host):
         return self
 
     def in_forked_child(self) -> None:
-        """This is a forked child of the process in which the node runs."""
+        """Forget the parent's thread, and prepare to rejoin. The fork handler calls this in the
+        child.
+        """
         thread, self._thread = self._thread, None
         if self._siblings is None or (thread is not None and thread.exited.done()):
             return
-        if self._node.phase != "new":  # else this process was forked before its parent had rejoined
+        # The phase is "new" if the parent was itself a child that had not rejoined yet. The address
+        # of the earlier ancestor is then kept.
+        if self._node.phase != "new":
             self._parent = self._node.address
         self.config = self._siblings.config(self.config, self._parent)
         self._use_runtime(
             self._runtime.successor_in_child(self.config)
-        )  # at once: the first call is one of this node
+            # Switch runtimes now, because a call binds to the node before it takes the lock.
+        )
         self._door.start_on_first_call(partial(self._rejoin, Lock()))
-        expect_end(self)  # so that a child of this process, forked before it has rejoined, does too
+        # Register now, so that a grandchild that is forked before this process has rejoined is
+        # handled too.
+        leave_at_exit(self)
         Thread(target=self._rejoin_soon, daemon=True).start()
 
     def _rejoin(self, starting: Lock) -> None:
@@ -129,20 +147,18 @@ class BlockingNode(Host):
                 raise self._thread.closed_error()
 
     def _rejoin_soon(self) -> None:
-        """Become a member also without a call; but not in a process that soon ends, or that only
-        starts another program.
+        """Join the cluster even if no call is made, unless this process soon exits or calls
+        `exec`.
         """
-        time.sleep(REJOIN_AFTER)
+        time.sleep(REJOIN_DELAY_SECONDS)
         try:
             with self._door.turn:
                 pass
         except Exception:
-            log.exception("this process was forked, and its node cannot start")
+            log.exception("cannot start the node of this forked process")
 
     def close(self) -> None:
-        """Leave the cluster and end the node. Raises the error by which the node has ended before,
-        if there was one.
-        """
+        """Leave the cluster and stop the node. If the node has already failed, raise its error."""
         self.__exit__(None, None, None)
 
     def __enter__(self) -> Self:
@@ -154,33 +170,33 @@ class BlockingNode(Host):
                 raise nested_call_error()
             self._thread.stop()
             self._thread.exited.result()
-            self._tell_failure(error)
+            self._raise_failure(error)
 
     async def __aenter__(self) -> Never:
-        remedy = "`with`, or an AsyncioNode (asyncio) or a Node (trio)"
+        remedy = "use `with`, or use an AsyncioNode (asyncio) or a Node (trio)"
         raise NodeError("a BlockingNode is for programs without an event loop", remedy=remedy)
 
     async def __aexit__(self, *_: object) -> None:
-        """Never reached."""
+        """Do nothing; `__aenter__` always raises."""
 
     def leave(self, *, timeout: float | None = None) -> None:
-        """Leave the cluster: see `Node.leave`."""
+        """Leave the cluster gracefully. See `Node.leave`."""
         self._wait(self._node.leave, timeout)
 
-    # Data and members.
+    # Data and membership.
 
-    sync = waits(Node.sync)
-    reachability = waits(Node.reachability)
-    verify = waits(Node.verify)
-    erase = waits(Node.erase)
-    expel = waits(Node.expel)
+    sync = blocking(Node.sync)
+    reachability = blocking(Node.reachability)
+    verify = blocking(Node.verify)
+    erase = blocking(Node.erase)
+    expel = blocking(Node.expel)
 
     def join(self, addresses: Sequence[str], *, timeout: float | None = None) -> None:
-        """Call members at further addresses: see `Node.join`."""
+        """Send join requests to additional `addresses`. See `Node.join`."""
         self._wait(partial(self._node.join, addresses), timeout)
 
     def backup(self, path: str | os.PathLike[str], *, timeout: float | None = None) -> None:
-        """Save all data in a file, while the node goes on: see `Node.backup`."""
+        """Write a consistent snapshot of all data to `path`. See `Node.backup`."""
         self._wait(partial(self._node.backup, path), timeout)
 
     def restore(
@@ -191,29 +207,29 @@ class BlockingNode(Host):
         take_rights: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Merge a backup: see `Node.restore`."""
+        """Merge a backup. See `Node.restore`."""
         restore = partial(self._node.restore, undelete=undelete, take_rights=take_rights)
         return self._wait(partial(restore, path), timeout)
 
     def watch(
         self, prefix: str = "", *, since: str | None = None, timeout: float | None = None
     ) -> BlockingWatch:
-        """Iterate over changes of the values whose names start with `prefix`: see `Node.watch`."""
+        """Iterate over changes to the values whose names start with `prefix`. See `Node.watch`."""
         reader = self._door.call(self._node.watch, prefix, since=since)
         return BlockingWatch(self._door, reader, timeout)
 
     def events(self, *, timeout: float | None = None) -> BlockingReader[MemberEvent | Lagged]:
-        """Iterate over membership events: see `Node.events`."""
+        """Iterate over membership events. See `Node.events`."""
         return BlockingReader(self._door, self._door.call(self._node.events), timeout)
 
     def quorum_changes(self, *, timeout: float | None = None) -> BlockingReader[QuorumView]:
-        """Iterate over the quorum view: see `Node.quorum_changes`."""
+        """Iterate over the states of the quorum view. See `Node.quorum_changes`."""
         return BlockingReader(self._door, self._door.call(self._node.quorum_changes), timeout)
 
-    # Who is present, who owns a key, and who leads.
+    # Coordination.
 
     def presence(self, topic: str) -> BlockingPresence:
-        """Who is here: entries that belong to a member, and vanish with it."""
+        """Return the presence set for `topic`. See `Node.presence`."""
         return BlockingPresence(lambda: self._runtime, topic)
 
     def owner_changes(
@@ -224,7 +240,7 @@ class BlockingNode(Host):
         weights: str = "",
         timeout: float | None = None,
     ) -> BlockingReader[OwnerChanged]:
-        """Iterate over the owners of some keys: see `Node.owner_changes`."""
+        """Iterate over the owners of `keys` as they change. See `Node.owner_changes`."""
         reader = self._door.call(self._node.owner_changes, keys, where=where, weights=weights)
         return BlockingReader(self._door, reader, timeout)
 
@@ -232,44 +248,53 @@ class BlockingNode(Host):
     def leadership(
         self, name: str, *, majority: bool = False, timeout: float | None = None
     ) -> Iterator[Term]:
-        """Do what only one member should, in `with node.leadership(name) as term`.
+        """Take part in a leader election: `with node.leadership(name) as term`.
 
-        The block begins when this member leads: one of those that ask for it. `TimeoutError` when
-        that takes longer than `timeout` seconds. When another member leads, `term.lost` turns true,
-        and the block has to end by itself: `term.check()` raises `LeadershipLost` then. While
-        members do not see each other, and for a moment after that, more than one can lead. With
-        `majority`, only a member that sees more than half of `Config.expected` leads, which has to
-        have names then.
+        The block starts when this member is elected from among the candidates. It is not
+        interrupted when leadership is lost: it must poll `term.lost`, or call `term.check()`, which
+        raises `LeadershipLost`. Leadership is advisory: there can be several leaders during a
+        partition and briefly after it.
+
+        Args:
+            name: The name of the election.
+            majority: Lead only while more than half of `Config.expected` are visible. That setting
+                must then list the members by name.
+            timeout: Maximum time to wait to be elected, in seconds.
+
+        Raises:
+            TimeoutError: This member was not elected in time.
         """
-        candidate = self._running().call(Candidate, self._node, name, majority=majority)
+        candidate = self._require_thread().call(Candidate, self._node, name, majority=majority)
         try:
             yield self._wait(candidate.elected, timeout)
         finally:
-            with suppress(NodeClosed):  # then others lead already
-                self._running().call(candidate.resign)
+            # A node that has left has already given up its leadership.
+            with suppress(NodeClosed):
+                self._require_thread().call(candidate.resign)
 
     def exact_limiter(self, name: str, *, rate: int, per: float) -> BlockingExactLimiter:
-        """The same as `limiter`, but never more than `rate`: in no partition, and whatever crashes.
-        Its `hit` may have to wait for others. `Config.expected` has to name all members, and more
-        than half of them have to run.
+        """Return a rate limiter that never exceeds `rate`. See `Node.exact_limiter`.
+
+        Its `hit` method may block while it contacts other members. `Config.expected` must list all
+        members by name, and a majority must be running.
         """
         return BlockingExactLimiter(self, name, rate, per)
 
     def sharded(self, name: str) -> BlockingShardedMap:
-        """A map of which a few members hold each entry: see `Node.sharded`."""
+        """Return the sharded map `name`. See `Node.sharded`."""
         return BlockingShardedMap(self, name)
 
-    # Messages.
+    # Messaging.
 
     def broadcast(self, topic: str, payload: Any = None, *, timeout: float | None = None) -> None:
-        """Send an event to all members: see `Node.broadcast`."""
+        """Send a user event to all members. See `Node.broadcast`."""
         if not broadcast_at_once(self, topic, payload):
             self._wait(partial(self._node.broadcast, topic, payload), timeout)
 
     def broadcasts(
         self, topic: str | None = None, *, timeout: float | None = None
     ) -> BlockingReader[Broadcast | Lagged]:
-        """Iterate over the events of a topic, or of all: see `Node.broadcasts`."""
+        """Iterate over the user events of `topic`, or of all topics. See `Node.broadcasts`."""
         return BlockingReader(self._door, self._door.call(self._node.broadcasts, topic), timeout)
 
     def query(
@@ -281,25 +306,30 @@ class BlockingNode(Host):
         where: Selection = None,
         relays: int = 0,
     ) -> BlockingAnswers:
-        """Ask members, and iterate over their answers: see `Node.query`."""
-        ask = partial(self._node.query, topic, payload, timeout=timeout, where=where, relays=relays)
-        return BlockingAnswers(self._door, self._wait(ask))
+        """Send a query, and return an iterator over the responses. See `Node.query`."""
+        send = partial(
+            self._node.query, topic, payload, timeout=timeout, where=where, relays=relays
+        )
+        return BlockingAnswers(self._door, self._wait(send))
 
     def answer(self, topic: str, function: Answerer | None) -> None:
-        """Answer the queries about a topic with a function, which is called in a thread with a
-        `Question` and returns the answer. It replaces an earlier one; None removes that.
+        """Set the handler for queries about `topic`, or pass None to remove it.
+
+        `function` receives a `Question` and returns the response. It runs in a worker thread.
         """
-        answerer = in_threads(function) if callable(function) else function
-        self._running().call(self._node.answer, topic, answerer)
+        handler = in_worker_thread(function) if callable(function) else function
+        self._require_thread().call(self._node.answer, topic, handler)
 
     def _wait(self, call: Callable[[], Awaitable[T]], timeout: float | None = None) -> T:
-        """The result of a call that waits in the node's thread."""
-        return result(self._running().submit(call), timeout)
+        """Run the async function `call` in the node's thread, and return its result."""
+        return wait_for_result(self._require_thread().submit(call), timeout)
 
 
-def in_threads(function: Answerer) -> Answerer:
-    """The same function, called in a thread. `sys.exit()` in it fails the answer, and does not end
-    the node: in a thread it does not end the program either.
+def in_worker_thread(function: Answerer) -> Answerer:
+    """Wrap a query handler so that it runs in a worker thread.
+
+    A `sys.exit()` in the handler fails the query but does not stop the node, just as it would not
+    stop the process from any other thread.
     """
 
     def answer(question: Question) -> Any:
@@ -307,20 +337,22 @@ def in_threads(function: Answerer) -> Answerer:
             return function(question)
         except SystemExit as error:
             raise NodeError(
-                "the function called sys.exit(), which ends no program in a thread"
+                "the query handler called sys.exit(), which cannot exit the process from a thread"
             ) from error
 
-    limiter = trio.CapacityLimiter(ANSWERS_MAX)
+    limiter = trio.CapacityLimiter(MAX_HANDLER_THREADS)
     run = partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=limiter)
     return lambda question: run(answer, question)
 
 
-ANSWERS_MAX = 16
-"""Threads that answer the queries about one topic at the same time; further ones wait."""
+MAX_HANDLER_THREADS = 16
+"""Maximum number of threads that handle the queries of a topic concurrently. Further queries
+wait.
+"""
 
 
-def result(future: Future[T], timeout: float | None) -> T:
-    """The result of a call. It is cancelled when the time is up, or this thread is interrupted."""
+def wait_for_result(future: Future[T], timeout: float | None) -> T:
+    """Return the result of `future`. Cancel it if the wait times out or is interrupted."""
     try:
         return future.result(timeout)
     except BaseException as error:
@@ -328,22 +360,22 @@ def result(future: Future[T], timeout: float | None) -> T:
             raise
         future.cancel()
         if isinstance(error, TimeoutError):
-            raise CallTimeout(f"the call took longer than {timeout} s, and was given up") from None
+            raise CallTimeout(f"the call took longer than {timeout} s and was cancelled") from None
         raise
 
 
 class BlockingReader(Generic[T]):
-    """Iterates over the items of a subscription, in any thread. Several threads may share one; each
-    item goes to one of them.
+    """Iterates over a subscription. Several threads may share it; each item goes to exactly one
+    thread.
     """
 
     def __init__(
-        self, door: SharedNodeLock, reader: Reader[T], timeout: float | None = None
+        self, lock: SharedNodeLock, reader: Reader[T], timeout: float | None = None
     ) -> None:
-        self._door = door
+        self._door = lock
         self._reader = reader
         self._timeout = timeout
-        self._process = os.getpid()
+        self._pid = os.getpid()
 
     def __iter__(self) -> Self:
         return self
@@ -355,8 +387,11 @@ class BlockingReader(Generic[T]):
             raise StopIteration from None
 
     def get(self, timeout: float | None = None) -> T:
-        """The next item. `TimeoutError` when there is none after `timeout` seconds, `NodeClosed`
-        when there will be none any more.
+        """Wait for the next item and return it.
+
+        Raises:
+            TimeoutError: No item arrived within `timeout` seconds.
+            NodeClosed: The subscription has ended.
         """
         try:
             return self._next(timeout)
@@ -364,76 +399,81 @@ class BlockingReader(Generic[T]):
             raise NodeClosed("there will be no more items", why="the node has left") from None
 
     def _next(self, timeout: float | None) -> T:
-        end = None if timeout is None else monotonic() + timeout
+        deadline = None if timeout is None else monotonic() + timeout
         while True:
-            news = SimpleQueue[None]()  # it can be filled while this thread is at any place in it
-            wake = partial(news.put, None)
+            # `SimpleQueue.put` is reentrant, so a signal handler can call it during this thread's
+            # `get`.
+            wakeups = SimpleQueue[None]()
+            wake = partial(wakeups.put, None)
             item = self._door.read(type(self)._poll, self, (wake,))
             if item is not YET:
                 return item  # type: ignore[no-any-return]
             try:
                 if self._door.held_by_caller:
                     raise nested_call_error()
-                news.get(timeout=None if end is None else max(0.0, end - monotonic()))
+                wakeups.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
             except Empty:
-                raise CallTimeout(f"there was no item for {timeout} s") from None
+                raise CallTimeout(f"no item arrived within {timeout} s") from None
             finally:
-                self._door.call(self._reader.news.forget, wake)
+                self._door.call(self._reader.news.remove_callback, wake)
 
     def _poll(self, wake: Callable[[], object]) -> T | Nothing:
-        """The next item; `wake` is called when there is one."""
-        if self._process != os.getpid():
-            why = "its items go to the process that this one was forked from"
-            raise ForkedError("nothing more comes here", why=why, remedy="a new iterator")
+        """Return the next item, or return `YET` and call `wake` when an item may be available."""
+        if self._pid != os.getpid():
+            why = "its items are delivered to the parent process"
+            what = "cannot use this iterator after a fork"
+            raise ForkedError(what, why=why, remedy="create a new iterator")
         return self._reader.poll_or_call(wake)
 
 
-class BlockingExactLimiter(ExactShare):
-    """Limits how often something happens, and never lets more through: see `ExactLimiter`."""
+class BlockingExactLimiter(ExactLimiterBase):
+    """A rate limiter that never exceeds its rate. See `ExactLimiter`."""
 
-    def __init__(self, host: BlockingNode, name: str, rate: int, per: float) -> None:
-        super().__init__(lambda: runtime_of(host), name, rate, per)
-        self._host = host
+    def __init__(self, node: BlockingNode, name: str, rate: int, per: float) -> None:
+        super().__init__(lambda: runtime_of(node), name, rate, per)
+        self._owner = node
 
     def hit(self, key: Any = "", n: int = 1, *, timeout: float = 1.0) -> bool:
-        """Whether this may happen now, `n` times. False when no member that answers within
-        `timeout` seconds has anything left.
-        """
-        taken = self._take(key, n)
-        return self._host._wait(partial(self._ask, key, n, timeout)) if taken is None else taken
+        """Try to consume `n` units of the quota for `key`. See `ExactLimiter.hit`."""
+        admitted = self._take_local(key, n)
+        return (
+            self._owner._wait(partial(self._borrow, key, n, timeout))
+            if admitted is None
+            else admitted
+        )
 
 
 class BlockingPresence(Presence):
-    """The entries of one topic: see `Presence`."""
+    """The presence set of a topic. See `Presence`."""
 
     _door: SharedNodeLock
 
-    def watch(  # type: ignore[override]  # as all iterators of this kind of node
+    def watch(  # type: ignore[override]  # returns a blocking iterator
         self, *, timeout: float | None = None
     ) -> BlockingReader[Arrived | Departed]:
-        """Iterate over arrivals and departures, beginning with the entries that are present, until
-        the node has left.
+        """Iterate over arrivals and departures, starting with the current entries, until the node
+        leaves.
         """
         return BlockingReader(self._door, super().watch(), timeout)
 
 
 class BlockingShardedMap:
-    """A map of which a few members hold each entry: see `ShardedMap`."""
+    """A map whose entries are each stored on a few members. See `ShardedMap`."""
 
-    def __init__(self, host: BlockingNode, name: str) -> None:
-        self._host = host
-        self._map = ShardedMap(lambda: runtime_of(host), name)
+    def __init__(self, node: BlockingNode, name: str) -> None:
+        self._owner = node
+        self._map = ShardedMap(lambda: runtime_of(node), name)
         self.name = name
 
     def put(
         self, key: Key, value: Any, ttl: float | None = None, *, timeout: float = TIMEOUT
     ) -> None:
-        """Set one entry: see `ShardedMap.put`."""
-        self._host._wait(partial(self._map.write, key, value, ttl, timeout))
+        """Set an entry. See `ShardedMap.put`."""
+        self._owner._wait(partial(self._map.write, key, value, ttl, timeout))
 
     def delete(self, key: Key, *, timeout: float = TIMEOUT) -> None:
-        """Delete one entry, also where there is none."""
-        self._host._wait(partial(self._map.remove, key, timeout))
+        """Delete an entry, if it exists."""
+        self._owner._wait(partial(self._map.remove, key, timeout))
 
     def get(
         self,
@@ -443,41 +483,46 @@ class BlockingShardedMap:
         timeout: float = TIMEOUT,
         ends: dict[Key, float] | None = None,
     ) -> Any:
-        """The value of a key: see `ShardedMap.get`. `ends` gets the seconds that it has left."""
+        """Return the value of `key`, or `default`. See `ShardedMap.get`.
+
+        If `ends` is given and the entry has a TTL, `ends[key]` is set to its remaining seconds.
+        """
         found = self._map.here(key) if ends is None else YET
         if found is YET:
             fetch = partial(self._map.fetch, [key], timeout, ends)
-            found = self._host._wait(fetch).get(key, YET)
+            found = self._owner._wait(fetch).get(key, YET)
         return default if found is YET or found is DELETED else found
 
     def get_many(self, keys: Iterable[Key], *, timeout: float = TIMEOUT) -> dict[Key, Any]:
-        """The values of those keys that have one."""
-        return self._host._wait(partial(self._map.fetch, [*keys], timeout))
+        """Return the values of `keys`, omitting the keys that do not exist."""
+        return self._owner._wait(partial(self._map.fetch, [*keys], timeout))
 
     def items(self, *, timeout: float = TIMEOUT) -> Iterator[tuple[Key, Any]]:
-        """Iterate over all entries, in no order; `timeout` is for each page of them."""
+        """Iterate over all entries, in no particular order. `timeout` applies to each page of
+        entries.
+        """
         for page in PAGES:
-            for _, key, value in self._host._wait(partial(self._map.listed, page, timeout)):
+            for _, key, value in self._owner._wait(partial(self._map.listed, page, timeout)):
                 yield key, value
 
     def holders(self, key: Key) -> list[str]:
-        """The names of the members with a whole copy: see `ShardedMap.holders`."""
+        """Return the members that have a complete replica of `key`. See `ShardedMap.holders`."""
         return self._map.holders(key)
 
 
 class BlockingKeys:
-    """The secrets with which members get into the cluster: see `Keys`."""
+    """The cluster's keyring. See `Keys`."""
 
     def __init__(self, node: BlockingNode) -> None:
-        self._host = node
+        self._owner = node
 
     def list(self) -> builtins.list[Secret]:
-        """The valid secrets."""
-        return self._host._wait(self._host._node.keys.list)
+        """Return the valid secrets."""
+        return self._owner._wait(self._owner._node.keys.list)
 
     def add(self, secret: str | bytes, *, timeout: float = CONFIRMED) -> str:
-        """Let in whoever has this secret, too: see `Keys.add`."""
-        return self._host._wait(partial(self._host._node.keys.add, secret, timeout=timeout))
+        """Add `secret` to the keyring, and return its id. See `Keys.add`."""
+        return self._owner._wait(partial(self._owner._node.keys.add, secret, timeout=timeout))
 
     def remove(
         self,
@@ -486,28 +531,28 @@ class BlockingKeys:
         *,
         timeout: float = CONFIRMED,
     ) -> None:
-        """Let nobody in with the secret of this id any more: see `Keys.remove`."""
-        remove = self._host._node.keys.remove
-        self._host._wait(partial(remove, id, force=force, timeout=timeout))
+        """Remove a secret from the keyring. See `Keys.remove`."""
+        remove = self._owner._node.keys.remove
+        self._owner._wait(partial(remove, id, force=force, timeout=timeout))
 
 
 class BlockingServices(Services):
-    """What the processes of the cluster offer, and where: see `Services`."""
+    """The service registry. See `Services`."""
 
     _door: SharedNodeLock
 
-    def watch(  # type: ignore[override]  # as all iterators of this kind of node
+    def watch(  # type: ignore[override]  # returns a blocking iterator
         self, name: str, *, timeout: float | None = None
     ) -> BlockingReader[list[Instance]]:
-        """Iterate over the instances of a service: all that there are, first as they are now, and
-        then after each change, until the node has left. A slow reader gets the latest.
+        """Iterate over the instance list of the service `name` as it changes. See
+        `Services.watch`.
         """
         return BlockingReader(self._door, super().watch(name), timeout)
 
 
-class BlockingWatch(ReadsChanges, BlockingReader[Change]):
-    """Iterates over changes."""
+class BlockingWatch(WatchMixin, BlockingReader[Change]):
+    """Iterates over the changes to watched values."""
 
 
-class BlockingAnswers(ReadsAnswers, BlockingReader[QueryAnswered]):
-    """Iterates over the answers to one query, as they arrive: `responder` and `payload`."""
+class BlockingAnswers(AnswersMixin, BlockingReader[QueryAnswered]):
+    """Iterates over the responses to a query as they arrive. See `Answers`."""

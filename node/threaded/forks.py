@@ -1,4 +1,4 @@
-"""The configurations of forked processes that become members of their own."""
+"""Derives the settings of forked children that rejoin the cluster as separate members."""
 
 from __future__ import annotations
 
@@ -9,49 +9,53 @@ from contextlib import suppress
 from dataclasses import replace
 from weakref import finalize
 
-from coterie.gossip import Address
-from coterie.gossip import auto_naming as spare_names
+from coterie.gossip import Address, auto_naming
 from coterie.node.config import Config, HostName, place_of
 
-FORKS_MAX = 10_000
-"""Numbers are below this. A process that finds none free takes its process id instead."""
+FORK_NUMBER_LIMIT = 10_000
+"""The exclusive upper bound on fork numbers. A process that finds no free number uses its process
+id.
+"""
 
 
 class Siblings:
-    """Numbers the processes that descend from one: it has 1, and each further one the lowest number
-    that is free.
+    """Assigns numbers to the descendants of a process.
 
-    A number is a locked byte of a file without a name, which all inherit. The kernel releases it
-    when the process ends, in whatever way. So a worker that replaces another gets its number.
+    The original process is number 1, and each descendant takes the lowest free number. A number is
+    a byte-range lock in an anonymous file that all descendants inherit. The kernel releases the
+    lock however the process exits, so a replacement worker gets the number of its predecessor.
     """
 
     def __init__(self) -> None:
-        self._first: Config | None = None
+        self._root_config: Config | None = None
         if hasattr(os, "memfd_create"):
             self._file = os.memfd_create("coterie siblings")
         else:
             self._file, path = tempfile.mkstemp()
             os.unlink(path)
-        finalize(self, os.close, self._file).atexit = False  # then it is released by the end
+        # At exit, the kernel closes the file anyway.
+        finalize(self, os.close, self._file).atexit = False
 
     def config(self, parent: Config, address: Address | None) -> Config:
-        """The configuration of this process, which joins through its parent's node. One with an
-        application stays as it is: each process of that gets a place of its own.
+        """Return the settings for this child, which joins through its parent's node at `address`.
+
+        Settings with an application are returned unchanged, because the local group gives each
+        process its own slot.
         """
         if parent.application is not None:
             return parent
-        first = self._first = self._first or parent
-        number = self._take()
-        name = spare_names.numbered(first.name, number)
-        if isinstance(first.name, HostName):
+        root = self._root_config = self._root_config or parent
+        number = self._claim_number()
+        name = auto_naming.numbered(root.name, number)
+        if isinstance(root.name, HostName):
             name = HostName(name)
-        bind = str(Address(first.bind_address.host, 0))
-        directory = None if first.data_dir is None else place_of(first.data_dir) / f"fork-{number}"
-        join = [*first.join] if address is None else [str(address), *first.join]
-        return replace(first, name=name, bind=bind, data_dir=directory, join=join, advertise=None)
+        bind = str(Address(root.bind_address.host, 0))
+        directory = None if root.data_dir is None else place_of(root.data_dir) / f"fork-{number}"
+        join = [*root.join] if address is None else [str(address), *root.join]
+        return replace(root, name=name, bind=bind, data_dir=directory, join=join, advertise=None)
 
-    def _take(self) -> int:
-        for number in range(2, FORKS_MAX):
+    def _claim_number(self) -> int:
+        for number in range(2, FORK_NUMBER_LIMIT):
             with suppress(OSError):
                 fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, number)
                 return number

@@ -1,10 +1,11 @@
-"""Logs what a hosted node says, in a thread that holds no lock of the node.
+"""Emits a threaded node's log records from a separate thread that holds none of the node's locks.
 
-A handler of the program may be busy with a value of the node: `log.info("%s", node.set("online"))`
-reads it while the handler is locked. If the node's thread waited for that handler then, each would
-wait for the other for ever. A handler that blocks does not stop the node either.
+A log handler may read the node: `log.info("%s", node.set("online"))` formats the value while the
+handler's lock is held. If the node's thread waited for that lock, the two threads would deadlock.
+The separate thread also keeps a blocking handler from stalling the node.
 
-A handler that fails, as when a log server is away, stops no node and no other handler.
+A handler that raises, for example because its log server is down, affects neither the node nor the
+other handlers.
 """
 
 from __future__ import annotations
@@ -22,29 +23,31 @@ from coterie.node.node_lock import is_any_lock_held
 
 
 class LogThread(logging.Filter):
-    """Hands the records of marked threads to a thread of its own, in their order; and those of
-    threads that keep a node from working.
+    """Diverts log records to a dedicated thread, preserving their order.
+
+    This applies to the records of node threads, and of any thread that currently holds a node's
+    lock.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._marked = local()
-        self._forget()
+        self._thread_state = local()
+        self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._records: SimpleQueue[logging.LogRecord | Event] = SimpleQueue()
         self._thread: Thread | None = None
 
     def register_current_thread(self) -> None:
-        """From now on, the records of this thread are logged by the other one."""
-        self._marked.here = True
+        """Divert all future records of the calling thread."""
+        self._thread_state.is_registered = True
         if self._thread is None:
             self._thread = Thread(target=self._run, name="coterie log", daemon=True)
             self._thread.start()
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Log a record, here or in the other thread. False: then `logging` does not, too."""
-        if getattr(self._marked, "here", False) or is_any_lock_held():
+        """Emit or queue `record`, and return False so that `logging` does not emit it again."""
+        if getattr(self._thread_state, "is_registered", False) or is_any_lock_held():
             self._records.put(record)
         else:
             self._log(record)
@@ -56,22 +59,23 @@ class LogThread(logging.Filter):
             if isinstance(record, Event):
                 record.set()
             else:
-                with suppress(SystemExit):  # it would end this thread, and not the program
+                # `SystemExit` would only end this thread, not the process.
+                with suppress(SystemExit):
                     self._log(record)
 
     def _log(self, record: logging.LogRecord) -> None:
-        later = logging.Filterer()
-        later.filters = log.filters[log.filters.index(self) + 1 :]
+        remaining = logging.Filterer()
+        remaining.filters = log.filters[log.filters.index(self) + 1 :]
         try:
-            passed: object = later.filter(record)
-        except Exception:  # noqa: BLE001  # a filter of the program
+            passed: object = remaining.filter(record)
+        except Exception:  # noqa: BLE001  # an application filter failed
             logging.Handler().handleError(record)
             passed = True
         if passed:
             call_handlers(passed if isinstance(passed, logging.LogRecord) else record)
 
     def flush(self, timeout: float) -> None:
-        """Return when all records so far are logged, or after so many seconds."""
+        """Wait until all queued records have been emitted, for at most `timeout` seconds."""
         if self._thread is not None:
             done = Event()
             self._records.put(done)
@@ -79,37 +83,43 @@ class LogThread(logging.Filter):
 
 
 def call_handlers(record: logging.LogRecord) -> None:
-    """Do what `logging` does with a record, and go on after a handler that fails: the error is
-    printed, as those that handlers catch themselves.
+    """Pass `record` to the handlers as `logging` does, but continue after a handler raises.
+
+    The error is reported through `handleError`, like the errors that handlers catch themselves.
     """
     try:
-        log.callHandlers(record)  # not the handlers one by one: tools put a function in its place
-    except Exception as error:  # noqa: BLE001  # a handler of the program
+        # Go through `callHandlers`, because monitoring tools patch it.
+        log.callHandlers(record)
+    except Exception as error:  # noqa: BLE001  # an application handler failed
+        # Find the failed handler in the traceback, and resume with the handlers after it.
         callers = [id(frame.f_locals.get("self")) for frame, _ in walk_tb(error.__traceback__)]
         rest = _handlers()
         failed = next((handler for handler in rest if id(handler) in callers), logging.Handler())
-        _tell_failure(failed, record)
+        _report_error(failed, record)
         for handler in rest:
             if record.levelno >= handler.level:
                 try:
                     handler.handle(record)
                 except Exception:  # noqa: BLE001
-                    _tell_failure(handler, record)
+                    _report_error(handler, record)
 
 
 def _handlers() -> Iterator[logging.Handler]:
-    """Those that get the records of a node, in the order in which `logging` calls them."""
+    """Yield the handlers that receive a node's records, in the order in which `logging` calls
+    them.
+    """
     logger: logging.Logger | None = log
     while logger is not None:
         yield from list(logger.handlers)
         logger = logger.parent if logger.propagate else None
 
 
-def _tell_failure(handler: logging.Handler, record: logging.LogRecord) -> None:
-    with suppress(Exception):  # a program may have another function for this, which fails too
+def _report_error(handler: logging.Handler, record: logging.LogRecord) -> None:
+    # The application may have overridden `handleError` with a method that also fails.
+    with suppress(Exception):
         handler.handleError(record)
 
 
 log_thread = LogThread()
 log.addFilter(log_thread)
-os.register_at_fork(after_in_child=log_thread._forget)
+os.register_at_fork(after_in_child=log_thread._reset)

@@ -1,7 +1,7 @@
-"""The process around a hosted node: how it ends, and servers that leave no room for a thread.
+"""Integrates threaded nodes with their process: exit, forks, and servers that cannot run threads.
 
-A program that ends in an ordinary way leaves the cluster, also when it forgot to close its node.
-The wait for that is bounded, so a forgotten node never keeps a program from ending.
+When the process exits normally, its nodes leave the cluster even if the application did not close
+them. The wait is bounded, so a forgotten node never prevents the process from exiting.
 """
 
 from __future__ import annotations
@@ -22,95 +22,107 @@ from coterie.node.private_apis import forget_idle_worker_threads
 from coterie.node.real_clock import monotonic
 from coterie.node.threaded.log_thread import log_thread
 
-EXIT_PATIENCE = 10.0
-"""Seconds that the end of a program waits for its nodes to leave, beside their `handover`:
-longer than a leave takes."""
+EXIT_TIMEOUT_SECONDS = 10.0
+"""How long an exiting process waits for its nodes to leave, in addition to their `handover`
+setting. A normal leave takes less.
+"""
 
 
-LAST_LINES = 1.0
-"""Seconds that the end of a program waits for the last lines of its nodes to be logged."""
+LOG_FLUSH_TIMEOUT_SECONDS = 1.0
+"""How long an exiting process waits for the last log records of its nodes."""
 
 
-_running: WeakSet[Any] = WeakSet()
-"""The hosts of nodes that have to leave before the process ends."""
+_nodes: WeakSet[Any] = WeakSet()
+"""The threaded nodes that must leave before the process exits."""
 
 
-def refuse_second(host: Any) -> None:
-    """`StartError` where this process runs a node already that the new one would be taken for, or
-    whose files it needs. Mostly a notebook runs a cell again, or a server a module.
+def reject_duplicate_node(node: Any) -> None:
+    """Raise `StartError` if a running node of this process has the name, port or files of `node`.
+
+    This usually means that a notebook has rerun a cell, or that a server has reloaded a module.
     """
-    for other in list(_running):
-        if other is not host and other._runs and (why := _same_place(host.config, other)):
+    for other in list(_nodes):
+        if other is not node and other._is_thread_alive and (why := _conflict(node.config, other)):
             raise StartError(
-                f"this process runs the node {other.name!r} already",
+                f"the node {other.name!r} is already running in this process",
                 why=why,
-                remedy="node.close() on that one first",
+                remedy="call node.close() on that node first",
             )
 
 
-def _same_place(config: Config, other: Any) -> str:
-    """What the node of these settings would share with another one of this process, if anything."""
-    first = other.config
-    places = {each.data_dir and place_of(each.data_dir).resolve() for each in (config, first)}
-    has_part = config.application is not None and first.application is not None
-    if config.data_dir is not None and len(places) == 1 and not has_part:
-        return f"it has the same data directory, {str(first.data_dir)!r}"
-    if config.bind == first.bind and any(address.port for address in config.bind_addresses):
+def _conflict(config: Config, other: Any) -> str:
+    """Describe how a node with `config` would conflict with `other`, or return an empty string."""
+    existing = other.config
+    directories = {
+        each.data_dir and place_of(each.data_dir).resolve() for each in (config, existing)
+    }
+    has_subdirectory = config.application is not None and existing.application is not None
+    if config.data_dir is not None and len(directories) == 1 and not has_subdirectory:
+        return f"it has the same data directory, {str(existing.data_dir)!r}"
+    if config.bind == existing.bind and any(address.port for address in config.bind_addresses):
         return f"it has the same port, {config.bind}"
-    is_given = not isinstance(config.name, HostName)
-    has_name = is_given and config.name == other.name and other.phase in ("new", "running")
-    return "a cluster has one member of a name" if has_name and _same_cluster(config, other) else ""
+    is_explicit = not isinstance(config.name, HostName)
+    has_name = is_explicit and config.name == other.name and other.phase in ("new", "running")
+    return "member names must be unique" if has_name and _same_cluster(config, other) else ""
 
 
 def _same_cluster(config: Config, other: Any) -> bool:
-    """Whether a node of these settings will meet another one of this process."""
-    first = other.config
-    mine, theirs = ((each.application, each.cluster, each.secret_bytes) for each in (config, first))
+    """Return whether a node with `config` would join the same cluster as `other`."""
+    existing = other.config
+    mine, theirs = (
+        (each.application, each.cluster, each.secret_bytes) for each in (config, existing)
+    )
     if mine != theirs:
         return False
     if config.application is not None or config.cluster is not None:
         return True
-    met = {*map(_called, first.join)}
+    contacts = {*map(_normalize_address, existing.join)}
     if other.phase == "running":
-        met.update((member.address.host, member.address.port) for member in other.members())
-    return not met.isdisjoint(map(_called, config.join))
+        contacts.update((member.address.host, member.address.port) for member in other.members())
+    return not contacts.isdisjoint(map(_normalize_address, config.join))
 
 
-def _called(join: str) -> tuple[str, int]:
-    """An address to join, with one name for this machine."""
+def _normalize_address(join: str) -> tuple[str, int]:
+    """Split a join address into host and port, mapping all names of this host to 127.0.0.1."""
     host, port = split_join(join)
     return ("127.0.0.1" if is_this_machine(host) else host), port
 
 
-def expect_end(node: object) -> None:
-    """Let a node leave when this process ends."""
-    _running.add(node)
-    # Workers of these packages end without the usual steps of Python, but with steps of their own.
+def leave_at_exit(node: object) -> None:
+    """Make `node` leave the cluster when this process exits."""
+    _nodes.add(node)
+    # Workers of these packages skip `atexit`, but run finalizers of their own.
     for package in ("multiprocessing", "billiard"):
         process, util = (sys.modules.get(f"{package}.{name}") for name in ("process", "util"))
         if process is not None and util is not None and process.current_process()._parent_pid:
             util.Finalize(None, leave_all, exitpriority=10)
     if uvicorn := sys.modules.get("uvicorn.server"):
         leave_after_shutdown(uvicorn.Server)
-    if celery := sys.modules.get("celery.signals"):  # its pool skips even those, and sends this
+    # Celery's pool skips even those finalizers, but sends this signal.
+    if celery := sys.modules.get("celery.signals"):
         celery.worker_process_shutdown.connect(leave_all, weak=False)
 
 
 def leave_after_shutdown(server: Any) -> None:
-    """Let all nodes leave when a server of uvicorn has answered its last request, and its lifespan
-    is over. It ends the process by the same SIGTERM that it got, and so without a step of Python.
+    """Patch uvicorn's `server` class so that all nodes leave after the server has shut down.
+
+    After the last request and the lifespan shutdown, uvicorn re-raises the SIGTERM that it
+    received. That kills the process without running `atexit`.
     """
     shutdown = server.shutdown
     if hasattr(shutdown, "__wrapped__"):
         return
 
     @wraps(shutdown)
-    async def shut_down(self: Any, *args: Any, **named: Any) -> None:
+    async def shut_down(self: Any, *args: Any, **kwargs: Any) -> None:
         try:
-            await shutdown(self, *args, **named)
+            await shutdown(self, *args, **kwargs)
         finally:
-            if signal.SIGTERM in getattr(self, "_captured_signals", ()):  # else the program goes on
-                import asyncio  # the server has it; other programs would wait for it
+            # Without SIGTERM, the application keeps running after the server stops.
+            if signal.SIGTERM in getattr(self, "_captured_signals", ()):
+                # uvicorn has already imported asyncio. A top-level import would slow down other
+                # applications.
+                import asyncio
 
                 await asyncio.to_thread(leave_all)
 
@@ -118,20 +130,20 @@ def leave_after_shutdown(server: Any) -> None:
 
 
 def leave_all(**_: object) -> None:
-    """Let all nodes of this process leave at the same time, and wait for them."""
-    nodes = list(_running)
-    end = monotonic() + EXIT_PATIENCE
+    """Make all nodes of this process leave concurrently, and wait for them."""
+    nodes = list(_nodes)
+    deadline = monotonic() + EXIT_TIMEOUT_SECONDS
     for node in nodes:
         node.stop()
     for node in nodes:
-        node.wait_for_end(max(0.0, end - monotonic()))
-    log_thread.flush(LAST_LINES)
+        node.wait_for_end(max(0.0, deadline - monotonic()))
+    log_thread.flush(LOG_FLUSH_TIMEOUT_SECONDS)
 
 
 def after_fork() -> None:
-    """This is a forked child: the nodes stay with its parent."""
-    nodes = list(_running)
-    _running.clear()
+    """Detach all nodes in a forked child, because their threads exist only in the parent."""
+    nodes = list(_nodes)
+    _nodes.clear()
     forget_idle_worker_threads()
     for node in nodes:
         node.in_forked_child()
@@ -141,9 +153,9 @@ atexit.register(leave_all)
 os.register_at_fork(after_in_child=after_fork)
 
 
-def refuse_green_threads() -> None:
-    """`NodeError` where gevent or eventlet has replaced threads: the node's thread would never get
-    to run.
+def reject_green_threads() -> None:
+    """Raise `NodeError` if gevent or eventlet has patched threading, which would starve the
+    node.
     """
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     patched = (gevent is not None and gevent.is_module_patched("threading") and "gevent") or (
@@ -153,22 +165,26 @@ def refuse_green_threads() -> None:
         raise NodeError(
             f"a node cannot run in a process that {patched} has patched",
             why="it needs a thread of its own",
-            remedy="workers with threads, or `coterie agent` and its HTTP API",
+            remedy="use threaded workers, or `coterie agent` and its HTTP API",
         )
 
 
-def refuse_uwsgi_without_threads() -> None:
-    """`NodeError` where uWSGI was not told to let threads run, or would lose the node in a fork: it
-    does not call Python's hooks by itself.
+def check_uwsgi_options() -> None:
+    """Raise `NodeError` if uWSGI has threads disabled, or would lose the node in a fork.
+
+    By default, uWSGI does not run Python's fork handlers.
     """
-    uwsgi = sys.modules.get("uwsgi")  # a module that only its processes have
+    # This module exists only in uWSGI processes.
+    uwsgi = sys.modules.get("uwsgi")
     if uwsgi is None:
         return
     if uwsgi.cores < 2 and "enable-threads" not in uwsgi.opt:
-        raise NodeError("uWSGI runs no threads, and a node needs one", remedy="--enable-threads")
+        raise NodeError(
+            "a node needs a thread, but uWSGI has threads disabled", remedy="pass --enable-threads"
+        )
     forks = uwsgi.masterpid() or uwsgi.numproc > 1
     if forks and not uwsgi.worker_id() and "py-call-osafterfork" not in uwsgi.opt:
         raise NodeError(
-            "the node would stay in this process, and uWSGI forks its workers from it",
-            remedy="--lazy-apps",
+            "uWSGI forks its workers from this process, and they cannot inherit the node",
+            remedy="pass --lazy-apps",
         )

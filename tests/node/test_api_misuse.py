@@ -1,4 +1,4 @@
-"""What a wrong call says: what to write instead."""
+"""Errors for common mistakes, which must suggest the correct usage."""
 
 import copy
 import logging
@@ -19,18 +19,19 @@ from tests.node import test_node
 
 
 @pytest.mark.parametrize("kind", [BlockingNode, AsyncioNode, Node])
-def test_a_node_takes_settings(kind):
+def test_node_constructor_requires_a_config(kind):
     with pytest.raises(TypeError) as caught:
         kind("shop")
     assert str(caught.value).endswith(f'; try: {kind.__name__}(Config.local("shop"))')
-    for wrong in (None, Config, {"name": "a"}):
+    for invalid in (None, Config, {"name": "a"}):
         with pytest.raises(TypeError, match=r"takes a Config, .*; try: "):
-            kind(wrong)
+            kind(invalid)
 
 
 @pytest.mark.parametrize("make", [Config, lambda **given: Config.local("shop", **given)])
-def test_a_setting_that_is_misspelt_is_named_with_the_right_one(make):
-    for error in (ConfigError, TypeError):  # as Python itself has it for any function
+def test_misspelled_setting_suggests_the_correct_name(make):
+    # Python raises `TypeError` for an unknown keyword argument, so this error must be one too.
+    for error in (ConfigError, TypeError):
         with pytest.raises(error, match=r"^data_dri: .*; try: data_dir$"):
             make(data_dri="a")
     with pytest.raises(TypeError, match=r"Config\.local"):
@@ -55,7 +56,7 @@ class Colour(Enum):
         (2**70, "str(value)"),
     ],
 )
-def test_a_value_that_cannot_be_stored_is_told_what_can(value, instead):
+def test_unsupported_value_suggests_a_conversion(value, instead):
     for stored in (value, [{"a": value}]):
         with pytest.raises((TypeError, ValueError)) as caught:
             LWWMap("r").put("k", stored)
@@ -68,35 +69,39 @@ def test_a_value_that_cannot_be_stored_is_told_what_can(value, instead):
         ORSet("r").add(date(2026, 1, 1))
 
 
-def test_words_and_ports_are_read_as_they_are_meant():
+def test_settings_accept_any_letter_case_and_numeric_strings():
     config = Config(profile="WAN", log_format="Json", traces="On")
     assert (config.profile, config.log_format, config.traces) == ("wan", "json", True)
     settings = {"port": " 8080 ", "weight": "2", "check": {"ttl": "1m", "status": "Passing"}}
-    made = service_of(settings, "web")
-    assert (made.record.port, made.record.weight, made.checks[0].status) == (8080, 2, "passing")
-    for wrong in ("http", "80.5", "-1", "70000", ""):
-        with pytest.raises(ConfigError, match="the port of a service is a number"):
-            Config(services={"web": {"port": wrong}})
+    service = service_of(settings, "web")
+    assert (service.record.port, service.record.weight, service.checks[0].status) == (
+        8080,
+        2,
+        "passing",
+    )
+    for invalid in ("http", "80.5", "-1", "70000", ""):
+        with pytest.raises(ConfigError, match="the port of a service must be a number"):
+            Config(services={"web": {"port": invalid}})
 
 
 @pytest.mark.parametrize(
-    ("form", "line"),
+    ("log_format", "line"),
     [
         (None, "coterie: {} has no settings\n"),
         ("%(levelname)s %(message)s", "WARNING coterie: {} has no settings\n"),
         ("%(name)s: %(message)s", "coterie: {} has no settings\n"),
     ],
 )
-def test_lines_in_the_log_of_a_program_name_coterie(tmp_path, form, line):
+def test_log_lines_name_coterie_in_any_log_format(tmp_path, log_format, line):
     (tmp_path / "agent.toml").write_text("# later\n")
     script = "import logging, sys; from coterie import Config; "
-    script += f"logging.basicConfig(format={form!r}); " if form else ""
+    script += f"logging.basicConfig(format={log_format!r}); " if log_format else ""
     command = [sys.executable, "-c", f"{script}Config.load(sys.argv[1])", tmp_path / "agent.toml"]
-    said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    assert said == line.format(tmp_path / "agent.toml")
+    logged = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    assert logged == line.format(tmp_path / "agent.toml")
 
 
-async def test_the_log_tells_where_no_member_answers(caplog, monkeypatch):
+async def test_unresponsive_join_address_is_logged(caplog, monkeypatch):
     monkeypatch.setattr("coterie.node.runtime.JOIN_WARNING_SECONDS", 2.0)
     caplog.set_level(logging.WARNING, "coterie")
     async with (
@@ -106,11 +111,11 @@ async def test_the_log_tells_where_no_member_answers(caplog, monkeypatch):
         await one.join([str(two.address), "127.0.0.1:9"])
         await test_node.until(lambda: "no member answers" in caplog.text)
         await test_node.until(lambda: len(one.members()) == 2)
-    said = [each for each in caplog.messages if "no member answers" in each]
-    assert [each.partition(";")[0] for each in said] == ["no member answers at 127.0.0.1:9"]
+    logged = [each for each in caplog.messages if "no member answers" in each]
+    assert [each.partition(";")[0] for each in logged] == ["no member answers at 127.0.0.1:9"]
 
 
-async def test_a_wrong_change_of_secrets_changes_nothing():
+async def test_invalid_keyring_call_changes_nothing():
     async with Node(Config(name="a", bind="127.0.0.1:0", secret=new_secret())) as node:
         before, keys = await node.keys.list(), node.keys
         for timeout in ("1", None, float("inf")):
@@ -118,10 +123,10 @@ async def test_a_wrong_change_of_secrets_changes_nothing():
                 await keys.add(new_secret(), timeout=timeout)
             with pytest.raises((TypeError, ValueError), match="number of seconds"):
                 await node.erase("carts", timeout=timeout)
-        with pytest.raises(NodeError, match="neither text nor bytes"):
+        with pytest.raises(NodeError, match="non-empty str or bytes"):
             await keys.add("\ud800")
-        with pytest.raises(TypeError, match="an id is a str"):
+        with pytest.raises(TypeError, match="id must be a str"):
             await keys.remove(None)
-        with pytest.raises(TypeError, match=r"try: expel\(\*names"):
+        with pytest.raises(TypeError, match=r"try: call expel\(\*names"):
             await node.expel(["b"], secret=new_secret())
         assert await keys.list() == before

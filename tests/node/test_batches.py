@@ -1,4 +1,4 @@
-"""Batches of real nodes of each kind."""
+"""Batches on real nodes of all three classes."""
 
 import asyncio
 import threading
@@ -9,18 +9,18 @@ import trio
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.crdt import CrdtError
 from coterie.node import NodeError
-from coterie.node.batches import batch_in_turn
+from coterie.node.batches import threaded_batch
 from coterie.node.subscriptions import CounterChanged, Snapshot
 from tests.node.threaded.test_blocking import config
 from tests.node.waiting import until
 
 
-def shared(node):
-    """The batch of a node in a thread of its own."""
-    return batch_in_turn(node._door, lambda: node._runtime.active_peer().store)
+def locked_batch(node):
+    """Open a batch on a threaded node."""
+    return threaded_batch(node._door, lambda: node._runtime.active_peer().store)
 
 
-async def test_under_trio_a_batch_reaches_watchers_and_members_when_it_is_whole():
+async def test_trio_batch_reaches_watchers_and_members_atomically():
     async with Node(config("a")) as a, Node(config("b", a)) as b:
         with trio.fail_after(20):
             await a.sync(acks=2, timeout=20)
@@ -34,7 +34,7 @@ async def test_under_trio_a_batch_reaches_watchers_and_members_when_it_is_whole(
             assert {first, await anext(watch)} == {CounterChanged("x", -1), CounterChanged("y", 1)}
 
 
-async def test_under_trio_a_block_that_waits_has_changed_nothing():
+async def test_trio_batch_that_awaits_is_rolled_back():
     async with Node(config("a")) as a, Node(config("b", a)) as b:
 
         async def other():
@@ -46,44 +46,44 @@ async def test_under_trio_a_block_that_waits_has_changed_nothing():
                 a.counter("x").increment()
                 nursery.start_soon(other)
                 with trio.fail_after(20):
-                    while a.names():  # noqa: ASYNC110  # until the node has to work
+                    while a.names():  # noqa: ASYNC110  # until the node aborts the batch
                         await trio.sleep(0.01)
         assert a.names() == b.names() == {}
         a.counter("x").increment()
         assert a.counter("x").value == 1
 
 
-def test_threads_wait_for_a_batch():
+def test_other_threads_wait_for_a_batch():
     with BlockingNode(config("a")) as a, BlockingNode(config("b", a)) as b:
         a.sync(acks=2, timeout=20)
-        seen, began = [], threading.Event()
+        seen, started = [], threading.Event()
 
         def read():
-            began.set()
+            started.set()
             seen.append(a.counter("x").value)
 
         reader = threading.Thread(target=read)
-        with shared(a):
+        with locked_batch(a):
             a.counter("x").increment()
             reader.start()
-            assert began.wait(20)
-            with shared(a):
+            assert started.wait(20)
+            with locked_batch(a):
                 a.counter("x").increment()
         reader.join(20)
         assert seen == [2]
         until(lambda: b.counter("x").value == 2)
 
 
-def test_under_asyncio_a_block_that_waits_for_the_node_has_changed_nothing():
+def test_asyncio_batch_that_awaits_is_rolled_back():
     async def main():
         async with AsyncioNode(config("a")) as a:
-            with shared(a):
+            with locked_batch(a):
                 a.counter("x").increment()
             await a.sync(acks=1, timeout=20)
-            with pytest.raises(NodeError, match="within another call"), shared(a):  # noqa: PT012
+            with pytest.raises(NodeError, match="within another call"), locked_batch(a):  # noqa: PT012
                 a.counter("x").increment()
                 await a.sync(acks=1, timeout=20)
-            with pytest.raises(CrdtError, match="wait before"), shared(a):  # noqa: PT012
+            with pytest.raises(CrdtError, match="wait before"), locked_batch(a):  # noqa: PT012
                 a.counter("x").increment()
                 await asyncio.sleep(0.01)
             assert a.counter("x").value == 1

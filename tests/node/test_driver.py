@@ -1,4 +1,4 @@
-"""A node that was kept from running hears what arrived meanwhile before it looks at its timers."""
+"""After a pause, the driver processes queued datagrams before it fires timers."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from coterie.node import Config, Node
 from coterie.node import driver as module
 from coterie.node.driver import Driver, clock
 
-MANY = 250
-"""Datagrams that wait: few enough for the smallest receive buffer of a Linux."""
+BACKLOG = 250
+"""The number of queued datagrams. They fit in the smallest receive buffer that Linux uses."""
 
 
 class Spy:
-    """Notes what is asked of the peer of a node, in order."""
+    """Records the `receive` and `wake` calls to a node's peer, in order."""
 
     def __init__(self, node: Node) -> None:
         assert node._runtime.peer is not None
@@ -45,13 +45,12 @@ class Spy:
         self.times.append(now)
         self._wake(now)
 
-    def before_the_first_wake(self) -> int:
-        """How many datagrams it was given until then."""
+    def received_before_first_wake(self) -> int:
         return self.calls.index("wake")
 
 
 RUNNING = SimpleNamespace(phase="running")
-"""As much of a peer as it takes to catch up."""
+"""A stub with the only attribute of a peer that `drain_backlog` reads."""
 
 
 def settings(**more: Any) -> Config:
@@ -60,71 +59,76 @@ def settings(**more: Any) -> Config:
 
 @pytest.fixture(params=[7, 256])
 def drain(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """How much is taken at a time must not matter."""
-    monkeypatch.setattr(module, "DATAGRAMS_AT_ONCE", request.param)
-    monkeypatch.setattr(module, "DRAINS_MAX", 100)
+    """Vary the number of datagrams per drain, which must not affect the result."""
+    monkeypatch.setattr(module, "MAX_DATAGRAMS_PER_DRAIN", request.param)
+    monkeypatch.setattr(module, "MAX_CONSECUTIVE_DRAINS", 100)
 
 
 @pytest.mark.usefixtures("drain")
-async def test_a_blocked_loop_drains_the_socket_before_it_looks_at_timers() -> None:
+async def test_socket_is_drained_before_timers_after_a_blocked_loop() -> None:
     async with Node(settings()) as node:
         spy = Spy(node)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            for _ in range(5):  # either task may come first
+            # Repeat, because either of the driver's tasks may be scheduled first.
+            for _ in range(5):
                 await trio.sleep(0.02)
                 spy.peer._timers.set("test", clock() + 10_000_000, lambda _: None)
                 node._runtime.driver.perform()
-                await trio.sleep(0.001)  # the timer task sleeps until then
+                # Let the timer task go to sleep until the new deadline.
+                await trio.sleep(0.001)
                 spy.calls.clear()
                 spy.times.clear()
-                for _ in range(MANY):
+                for _ in range(BACKLOG):
                     sock.sendto(b"x", node.address)
-                time.sleep(0.05)  # noqa: ASYNC251  # this is the application that blocks the loop
+                time.sleep(0.05)  # noqa: ASYNC251  # the application blocks the event loop
                 with trio.fail_after(5):
-                    while "wake" not in spy.calls or len(spy.calls) < MANY:  # noqa: ASYNC110
+                    while "wake" not in spy.calls or len(spy.calls) < BACKLOG:  # noqa: ASYNC110
                         await trio.sleep(0.001)
-                assert spy.before_the_first_wake() == MANY
+                assert spy.received_before_first_wake() == BACKLOG
                 assert spy.times == sorted(spy.times), "time went backwards"
 
 
 @pytest.mark.usefixtures("drain")
-async def test_sync_after_a_block_hears_first_too() -> None:
+async def test_sync_drains_the_socket_before_waking_the_peer() -> None:
     async with Node(settings()) as node:
         spy = Spy(node)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            for _ in range(MANY):
+            for _ in range(BACKLOG):
                 sock.sendto(b"x", node.address)
         await node.sync(acks=1, timeout=1.0)
-        assert spy.before_the_first_wake() == MANY
+        assert spy.received_before_first_wake() == BACKLOG
 
 
-async def test_the_timer_task_wakes_up_for_what_is_due_and_for_nothing_else() -> None:
+async def test_timer_task_wakes_only_for_due_timers() -> None:
     async with Node(settings()) as node:
         spy = Spy(node)
         timers, fired = spy.peer._timers, trio.Event()
 
-        def plan(after: float) -> None:
+        def schedule(after: float) -> None:
             timers.set("test", clock() + round(after * 1e9), lambda _: fired.set())
             node._runtime.driver.perform()
 
-        await trio.testing.wait_all_tasks_blocked()  # the start has a wake-up of its own
+        # Wait out the wakeup that startup causes.
+        await trio.testing.wait_all_tasks_blocked()
         timers.clear()
-        plan(0.3)  # a busy machine needs some time until it is stopped
+        # The delay is generous, so that the timer is stopped in time even on a busy host.
+        schedule(0.3)
         await trio.lowlevel.checkpoint()
         timers.stop("test")
         node._runtime.driver.perform()
         spy.calls.clear()
         await trio.sleep(0.35)
         assert spy.calls == []
-        for after in (60.0, 30.0, 0.01):  # sooner and sooner
-            plan(after)
+        # Move the deadline progressively earlier.
+        for after in (60.0, 30.0, 0.01):
+            schedule(after)
             await trio.lowlevel.checkpoint()
         with trio.fail_after(5):
             await fired.wait()
         assert spy.calls == ["wake"]
 
 
-async def test_a_flood_delays_the_timers_and_does_not_stop_them() -> None:
+async def test_flood_delays_timers_but_does_not_starve_them() -> None:
     drained: list[int] = []
 
     class Flooded:
@@ -135,12 +139,12 @@ async def test_a_flood_delays_the_timers_and_does_not_stop_them() -> None:
             return False
 
     now = await Driver.drain_backlog(Flooded())  # type: ignore[arg-type]
-    assert len(drained) == module.DRAINS_MAX
+    assert len(drained) == module.MAX_CONSECUTIVE_DRAINS
     assert now >= drained[-1]
 
 
-async def test_a_drain_that_was_interrupted_is_done_again() -> None:
-    """The process may be stopped in the middle of one, and datagrams come meanwhile."""
+async def test_stalled_drain_is_repeated() -> None:
+    """The process may be paused in the middle of a drain, while more datagrams arrive."""
     naps = [0.03, 0.03, 0.0, 0.03]
 
     class Interrupted:
@@ -159,14 +163,14 @@ async def test_a_drain_that_was_interrupted_is_done_again() -> None:
 CHILD = """
 import trio
 from coterie.node import Node
-from tests.node.test_driver import MANY, Spy, settings
+from tests.node.test_driver import BACKLOG, Spy, settings
 
 async def main():
     async with Node(settings()) as node:
         await trio.sleep(0.05)
         spy = Spy(node)
         print(node.address.port, flush=True)
-        while spy.calls.count("receive") < MANY or spy.calls[-1] != "wake":
+        while spy.calls.count("receive") < BACKLOG or spy.calls[-1] != "wake":
             await trio.sleep(0.001)
         first = spy.calls.index("receive")
         print(spy.calls[first:].index("wake"), flush=True)
@@ -176,18 +180,19 @@ trio.run(main)
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="processes cannot be stopped here")
-def test_a_stopped_process_hears_what_came_meanwhile_before_it_looks_at_timers() -> None:
+def test_socket_is_drained_before_timers_after_sigstop() -> None:
     child = subprocess.Popen([sys.executable, "-c", CHILD], stdout=subprocess.PIPE, text=True)
     try:
         assert child.stdout is not None
         port = int(child.stdout.readline())
         os.kill(child.pid, signal.SIGSTOP)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            for _ in range(MANY):
+            for _ in range(BACKLOG):
                 sock.sendto(b"x", ("127.0.0.1", port))
-        time.sleep(0.5)  # longer than any timer of the profile
+        # This is longer than any timer of the profile.
+        time.sleep(0.5)
         os.kill(child.pid, signal.SIGCONT)
-        assert int(child.stdout.readline()) == MANY
+        assert int(child.stdout.readline()) == BACKLOG
         assert child.wait(timeout=20) == 0
     finally:
         child.kill()

@@ -1,4 +1,4 @@
-"""Errors leave the processes in which they were raised, as from a job in a pool."""
+"""Errors must be picklable, so that a worker process can pass them to its parent."""
 
 import copy
 import pickle
@@ -11,7 +11,7 @@ from coterie.node.node_lock import ValueClosed
 from coterie.sim import InvariantViolation
 
 RAISED = [
-    errors.NodeError("it stopped", why="the disk is full", remedy="another one"),
+    errors.NodeError("it stopped", why="the disk is full", remedy="use another disk"),
     errors.ConfigError("bind", "'x' is not an address", remedy="127.0.0.1"),
     errors.NotYetError("bind", "no address", why="the machine starts"),
     errors.CallTimeout("the call took longer than 1 s"),
@@ -27,7 +27,7 @@ RAISED = [
 
 
 @pytest.mark.parametrize("error", RAISED, ids=lambda error: type(error).__name__)
-def test_an_error_can_be_pickled_and_copied(error):
+def test_error_survives_pickling_and_copying(error):
     error.add_note("in a worker")
     pickles = [pickle.loads(pickle.dumps(error, each)) for each in range(2, 6)]
     for other in (*pickles, copy.copy(error)):

@@ -1,5 +1,7 @@
-"""An interrupt, or an error, between any two steps of a node: the others learn that it left, its
-directory opens again, and no write that was saved is lost.
+"""Injects interrupts and errors at arbitrary points in a node.
+
+In every case, other members must see a graceful leave, the data directory must reopen, and no saved
+write may be lost.
 """
 
 import faulthandler
@@ -18,7 +20,7 @@ from coterie.node import Config, Node
 from coterie.node.storage.disk import Disk
 from tests.node.waiting import until
 
-FOLDER = str(Path(package.__file__).parent)
+PACKAGE_DIRECTORY = str(Path(package.__file__).parent)
 
 
 START_AND_SAVE = [
@@ -30,8 +32,10 @@ START_AND_SAVE = [
 
 
 class Breakpoint:
-    """Calls `act` once, in a function of `node/` in which no earlier one did; with `functions`,
-    before every line of these. With `every`, it leaves out the places in between.
+    """Calls `act` once per run, at a location in `node/` that no earlier run has used.
+
+    A location is a function or, if `functions` are given, a line of those functions. Only every
+    `every`-th location is used.
     """
 
     def __init__(self, act, *functions, every=1):
@@ -52,7 +56,7 @@ class Breakpoint:
 
     def trace(self, frame, event, _):
         code = frame.f_code
-        if self.line is not None or not code.co_filename.startswith(FOLDER):
+        if self.line is not None or not code.co_filename.startswith(PACKAGE_DIRECTORY):
             return None
         if self.functions and code.co_qualname not in self.functions:
             return None
@@ -66,7 +70,7 @@ class Breakpoint:
 
 
 class Observer:
-    """Another member, in a thread of its own: no interrupt reaches it."""
+    """A second member. It runs in its own thread, so interrupts do not reach it."""
 
     def __enter__(self):
         self.ready, self.end = threading.Event(), trio.Event()
@@ -82,7 +86,7 @@ class Observer:
             await self.end.wait()
 
     def states(self):
-        """The states of the other members."""
+        """Return the states of the other members."""
         members = trio.from_thread.run_sync(self.node.members, trio_token=self.token)
         return {member.state for member in members if member.name != "observer"}
 
@@ -92,27 +96,27 @@ class Observer:
 
 
 class Program:
-    """Counts and saves, until it ends or is ended."""
+    """An application that increments a counter and waits for each increment to be saved."""
 
     def __init__(self, directory, join):
         settings = {"bind": "127.0.0.1:0", "profile": "local"}
         self.config = Config(name="counts", data_dir=directory, join=join, **settings)
-        self.made = self.saved = 0
+        self.written = self.saved = 0
 
     async def main(self):
         async with Node(self.config) as node:
             visits = node.counter("visits")
-            assert self.saved <= visits.value <= self.made
-            self.made = self.saved = visits.value
+            assert self.saved <= visits.value <= self.written
+            self.written = self.saved = visits.value
             for _ in range(3):
-                self.made += 1
+                self.written += 1
                 visits.increment()
                 await node.sync(acks=1, timeout=30)
                 self.saved += 1
 
 
-def end_everywhere(act, kind, directory, *functions, every=1):
-    """End a program by `act` at each place in turn; print how many there were."""
+def break_everywhere(act, kind, directory, *functions, every=1):
+    """Abort the program with `act` at each location in turn, and print the number of locations."""
     with Observer() as observer:
         program = Program(directory, [str(observer.node.address)])
         point = Breakpoint(act, *functions, every=every)
@@ -137,22 +141,24 @@ def fail():
     raise ZeroDivisionError
 
 
-async def write_here(disk, records):
-    """As `Disk.write`, without a thread: these go on after an error, and are traced no more."""
+async def write_in_this_thread(disk, records):
+    """Replace `Disk.write`. A worker thread would outlive the injected error and lose its
+    tracer.
+    """
     disk._commit(records)
 
 
 def interrupt_everywhere(directory, every):
-    end_everywhere(interrupt, KeyboardInterrupt, directory, every=every)
+    break_everywhere(interrupt, KeyboardInterrupt, directory, every=every)
 
 
 def fail_everywhere(directory, every):
-    Disk.write = write_here
-    end_everywhere(fail, ZeroDivisionError, directory, *START_AND_SAVE, every=every)
+    Disk.write = write_in_this_thread
+    break_everywhere(fail, ZeroDivisionError, directory, *START_AND_SAVE, every=every)
 
 
 def run(function, directory, *arguments):
-    """Run a function of this module in a process of its own, and return what it prints."""
+    """Run a function of this module in a subprocess, and return its output."""
     call = f"{function.__name__}(sys.argv[1], *{arguments})"
     code = f"from tests.node.test_interrupts import *; {call}"
     command = [sys.executable, "-c", code, str(directory)]
@@ -161,54 +167,55 @@ def run(function, directory, *arguments):
     return done.stdout
 
 
-places = pytest.mark.parametrize("every", [8, pytest.param(1, marks=pytest.mark.long)])
+locations = pytest.mark.parametrize("every", [8, pytest.param(1, marks=pytest.mark.long)])
 
 
-@places
+@locations
 @pytest.mark.timeout(300)
-def test_an_interrupt_in_any_function_is_a_leave(tmp_path, every):
+def test_interrupt_in_any_function_causes_a_graceful_leave(tmp_path, every):
     assert int(run(interrupt_everywhere, tmp_path, every)) > 50
 
 
-@places
+@locations
 @pytest.mark.timeout(300)
-def test_an_error_at_any_line_of_a_start_or_a_save_is_a_leave(tmp_path, every):
-    """Such as a lack of memory."""
+def test_error_at_any_line_of_startup_or_saving_causes_a_graceful_leave(tmp_path, every):
+    """A `MemoryError`, for example, can be raised at any line."""
     assert int(run(fail_everywhere, tmp_path, every)) > 50
 
 
 def interrupt_writes(directory):
-    """Ten times, interrupt a program while it writes, and start it again."""
+    """Interrupt a program while it is writing and restart it, ten times."""
     faulthandler.dump_traceback_later(200, exit=True)
     config = Config(name="writes", bind="127.0.0.1:0", profile="local", data_dir=directory)
-    made = 0
+    written = 0
 
     async def write(after):
-        nonlocal made
+        nonlocal written
         async with Node(config) as node:
             visits, entries = node.counter("visits"), node.map("entries")
-            assert visits.value in (made, made + 1)
+            assert visits.value in (written, written + 1)
             assert visits.value - len(entries) in (0, 1)
-            made = visits.value
-            if made:
-                entries[str(made)] = made  # the interrupt may have come before it
+            written = visits.value
+            if written:
+                # The interrupt may have come between the increment and this write.
+                entries[str(written)] = written
             threading.Timer(after, os.kill, (os.getpid(), signal.SIGINT)).start()
             while True:
                 for _ in range(100):
                     visits.increment()
-                    made += 1
-                    entries[str(made)] = made
+                    written += 1
+                    entries[str(written)] = written
                 await trio.lowlevel.checkpoint()
 
     for number in range(10):
         try:
             trio.run(write, 0.01 + number * 0.0074)
         except KeyboardInterrupt:
-            print(made)
+            print(written)
 
 
 @pytest.mark.timeout(300)
-def test_an_interrupted_program_has_every_write_when_it_starts_again(tmp_path):
-    made = [int(line) for line in run(interrupt_writes, tmp_path).split()]
-    assert len(made) == 10
-    assert made == sorted(made)
+def test_interrupted_program_keeps_every_write_across_restarts(tmp_path):
+    written = [int(line) for line in run(interrupt_writes, tmp_path).split()]
+    assert len(written) == 10
+    assert written == sorted(written)

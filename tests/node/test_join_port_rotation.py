@@ -1,4 +1,4 @@
-"""Calls from fresh ports: how a node joins through a balancer that remembers a dead member."""
+"""Join port rotation: joining through a load balancer that has pinned a port to a dead member."""
 
 import socket
 
@@ -10,14 +10,12 @@ from coterie.node.network.udp import bind
 
 
 class Balancer:
-    """Leads each port that calls to one member for as long as the test runs, as an address
-    translation does.
-    """
+    """Pins each source port to a member for the rest of the test, as a NAT does."""
 
     def __init__(self, member):
         self.member = member
-        self.led = {}
-        """By the address that called: the socket for it, and the member at the time."""
+        self.pinned = {}
+        """The forwarding socket and the chosen member, by source address."""
         self._front = bind(Address("127.0.0.1", 0))
         self.address = Address(*self._front.getsockname())
 
@@ -25,20 +23,20 @@ class Balancer:
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.lowlevel.wait_readable(self._front)
-                datagram, caller = self._front.recvfrom(65536)
-                if caller not in self.led:
-                    self.led[caller] = (bind(Address("127.0.0.1", 0)), self.member)
-                    nursery.start_soon(self._bring_back, self.led[caller][0], caller)
-                back, member = self.led[caller]
-                back.sendto(datagram, member)
+                datagram, source = self._front.recvfrom(65536)
+                if source not in self.pinned:
+                    self.pinned[source] = (bind(Address("127.0.0.1", 0)), self.member)
+                    nursery.start_soon(self._forward_responses, self.pinned[source][0], source)
+                upstream, member = self.pinned[source]
+                upstream.sendto(datagram, member)
 
-    async def _bring_back(self, back, caller):
+    async def _forward_responses(self, upstream, source):
         while True:
-            await trio.lowlevel.wait_readable(back)
-            self._front.sendto(back.recvfrom(65536)[0], caller)
+            await trio.lowlevel.wait_readable(upstream)
+            self._front.sendto(upstream.recvfrom(65536)[0], source)
 
     def close(self):
-        for sock in (self._front, *(back for back, _ in self.led.values())):
+        for sock in (self._front, *(upstream for upstream, _ in self.pinned.values())):
             sock.close()
 
 
@@ -46,23 +44,26 @@ def config(name, *join):
     return Config(name=name, bind="127.0.0.1:0", join=join, secret="s", profile="local")
 
 
-async def test_a_node_joins_through_a_balancer_that_led_it_to_a_dead_member():
+async def test_node_joins_through_a_balancer_that_pinned_it_to_a_dead_member():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as dead:
-        dead.bind(("127.0.0.1", 0))  # it takes everything and answers nothing
+        # This socket accepts datagrams and never responds.
+        dead.bind(("127.0.0.1", 0))
         balancer = Balancer(dead.getsockname())
         async with Node(config("live")) as live, trio.open_nursery() as nursery:
             nursery.start_soon(balancer.run)
             async with Node(config("new", str(balancer.address))) as new:
                 with trio.fail_after(10):
-                    while new.address not in balancer.led:  # noqa: ASYNC110
+                    while new.address not in balancer.pinned:  # noqa: ASYNC110
                         await trio.sleep(0.01)
                     balancer.member = live.address
                     while len(new.members()) < 2 or len(live.members()) < 2:  # noqa: ASYNC110
                         await trio.sleep(0.01)
-                own = balancer.led[new.address]
-                assert own[1] == dead.getsockname(), "its own port still leads to the dead one"
+                own = balancer.pinned[new.address]
+                assert own[1] == dead.getsockname(), (
+                    "the main port is still pinned to the dead member"
+                )
                 assert {str(member.address) for member in live.members()} == {
                     str(live.address), str(new.address),
-                }, "and the port that was used on the way is announced by nobody"  # fmt: skip
+                }, "no member advertises a temporary port"  # fmt: skip
             nursery.cancel_scope.cancel()
         balancer.close()

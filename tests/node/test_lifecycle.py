@@ -1,4 +1,4 @@
-"""How a node starts and ends, and what then becomes of who waits for something."""
+"""Startup and shutdown of a node, and their effect on calls that are waiting."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from coterie.node import Node, NodeClosed, NodeError
 from tests.node.test_node import config, states, until
 
 
-async def test_a_node_is_started_again_when_its_block_has_ended_and_not_before() -> None:
+async def test_node_can_be_restarted_only_after_its_block_has_ended() -> None:
     node = Node(config("again"))
     async with node:
         address = node.address
         for leave in (False, True):
             if leave:
                 await node.leave()
-            with pytest.raises(NodeError, match="runs already"):
+            with pytest.raises(NodeError, match="already running"):
                 async with node:
                     raise AssertionError("it started")
         assert (node.phase, node.address) == ("left", address)
@@ -29,7 +29,7 @@ async def test_a_node_is_started_again_when_its_block_has_ended_and_not_before()
     assert node.phase == "left"
 
 
-async def test_sync_ends_with_the_node() -> None:
+async def test_sync_raises_when_the_node_leaves() -> None:
     async with Node(config("gone")) as node:
         node.counter("visits").increment()
         with trio.fail_after(10):
@@ -39,7 +39,7 @@ async def test_sync_ends_with_the_node() -> None:
                     await node.sync(acks=9, timeout=60)
 
 
-async def test_a_sync_that_nobody_answers_is_not_done_because_its_node_leaves() -> None:
+async def test_unacknowledged_sync_does_not_succeed_when_the_node_leaves() -> None:
     async with (
         Node(config("stays", fault_injection=True)) as stays,
         Node(config("goes", join=[str(stays.address)], fault_injection=True)) as goes,
@@ -55,10 +55,10 @@ async def test_a_sync_that_nobody_answers_is_not_done_because_its_node_leaves() 
                     await goes.sync(acks="majority", timeout=60)
 
 
-async def test_a_callback_that_ends_the_program_is_a_leave(tmp_path):
+async def test_sys_exit_in_a_query_handler_causes_a_graceful_leave(tmp_path):
     async with Node(config("stays")) as stays:
         settings = config("goes", join=[str(stays.address)], data_dir=tmp_path)
-        with pytest.raises(SystemExit, match="enough"):  # noqa: PT012  # it ends while the body waits
+        with pytest.raises(SystemExit, match="enough"):  # noqa: PT012  # raised while the body waits
             async with Node(settings) as goes:
                 goes.answer("end", lambda _: sys.exit("enough"))
                 await until(lambda: states(stays) == ["alive"] * 2)

@@ -1,4 +1,4 @@
-"""Batches, drops, limits, erasures and comparisons of running nodes."""
+"""Batches, drops, size limits, erasure and verification on running nodes."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tests.node.test_node import config
 from tests.node.waiting import until
 
 
-def shows(path, text):
-    """The files under a directory that have this text."""
+def files_containing(path, text):
+    """Return the names of the files under `path` that contain `text`."""
     return [file.name for file in path.rglob("*") if file.is_file() and text in file.read_bytes()]
 
 
 def fill(node):
-    """Write until the node refuses it."""
+    """Write until the node rejects a write."""
     for number in range(100_000):
         node.map("m")[f"k{number}"] = "x" * 8
         if number % 100 == 0:
@@ -44,18 +44,18 @@ def two(tmp_path):
             yield a, b
 
 
-def test_a_batch_is_seen_as_a_whole(two):
+def test_batch_is_atomic_at_other_members(two):
     a, b = two
     a.counter("savings").increment(100)
     a.sync(acks=2, timeout=10)
     sums = []
 
-    def look():
+    def read_sums():
         while len(sums) < 3000:
             with b.batch():
                 sums.append(b.counter("savings").value + b.counter("purse").value)
 
-    thread = Thread(target=look)
+    thread = Thread(target=read_sums)
     thread.start()
     while thread.is_alive():
         with a.batch():
@@ -64,7 +64,7 @@ def test_a_batch_is_seen_as_a_whole(two):
     assert set(sums) == {100}
 
 
-def test_after_an_exception_nothing_of_a_batch_has_happened(two):
+def test_exception_rolls_back_a_batch(two):
     a, _ = two
     with suppress(ZeroDivisionError), a.batch():
         a.map("m")["k"] = 1
@@ -72,7 +72,7 @@ def test_after_an_exception_nothing_of_a_batch_has_happened(two):
     assert a.names() == {}
 
 
-def test_batches_under_asyncio():
+def test_batch_and_drop_work_under_asyncio():
     async def main():
         async with AsyncioNode(config("n")) as node:
             with node.batch():
@@ -84,7 +84,7 @@ def test_batches_under_asyncio():
     assert asyncio.run(main()) == {"s": "set"}
 
 
-def test_a_dropped_name_is_free_everywhere(two):
+def test_dropped_name_can_be_reused_at_all_members(two):
     a, b = two
     a.set("x").add(1)
     a.sync(acks=2, timeout=10)
@@ -96,24 +96,28 @@ def test_a_dropped_name_is_free_everywhere(two):
     assert a.names() == {"x": "counter"}
 
 
-def test_what_was_erased_is_on_no_disk(two, tmp_path):
+def test_erased_data_is_on_no_disk(two, tmp_path):
     a, b = two
     for name, person in (("people", "ann"), ("staff", "ann"), ("people", "bob")):
         a.map(name)[f"{person}@example.org"] = f"address of {person}"
     a.set("online").add("ann@example.org")
     a.ormap("carts").set("ann@example.org").add("address of ann")
     a.sync(acks=2, timeout=10)
-    assert shows(tmp_path, b"address of ann")
+    assert files_containing(tmp_path, b"address of ann")
     for name in ("people", "staff", "online", "carts"):
         done = b.erase(name, "ann@example.org", timeout=20)
         assert (done.complete, done.waiting) == (True, ())
-    assert shows(tmp_path, b"ann@example.org") == shows(tmp_path, b"address of ann") == []
+    assert (
+        files_containing(tmp_path, b"ann@example.org")
+        == files_containing(tmp_path, b"address of ann")
+        == []
+    )
     assert a.map("people").value == {"bob@example.org": "address of bob"}
     assert b.erase("pe", prefix=True).complete
     assert a.names() == {}
 
 
-def test_an_erasure_waits_for_a_program_that_reads_the_database(two, tmp_path, caplog):
+def test_erase_waits_for_an_external_database_reader(two, tmp_path, caplog):
     a, b = two
     a.map("people")["ann"] = "address of ann"
     a.sync(acks=2, timeout=10)
@@ -122,7 +126,7 @@ def test_an_erasure_waits_for_a_program_that_reads_the_database(two, tmp_path, c
         reader.execute("SELECT count(*) FROM records").fetchone()
         done = a.erase("people", "ann", timeout=2)
         assert (done.complete, done.waiting) == (False, ("b",))
-        assert shows(tmp_path, b"address of ann")
+        assert files_containing(tmp_path, b"address of ann")
         caplog.clear()
         with ThreadPoolExecutor() as pool:
             again = pool.submit(a.erase, "people", "ann", timeout=30)
@@ -132,10 +136,10 @@ def test_an_erasure_waits_for_a_program_that_reads_the_database(two, tmp_path, c
             assert not again.done()
             reader.execute("COMMIT")
             assert again.result().complete
-    assert not shows(tmp_path, b"address of ann")
+    assert not files_containing(tmp_path, b"address of ann")
 
 
-def test_an_erasure_says_who_has_not_confirmed_it(two):
+def test_erase_lists_members_that_have_not_confirmed(two):
     a, b = two
     a.map("m")["k"] = 1
     a.sync(acks=2, timeout=10)
@@ -148,12 +152,13 @@ def test_an_erasure_says_who_has_not_confirmed_it(two):
         a.erase("c", "k")
 
 
-def test_members_compare_their_data_on_demand(two):
+def test_verify_repairs_a_lost_entry(two):
     a, b = two
     a.map("m").update({f"k{number}": number for number in range(300)})
     a.sync(acks=2, timeout=10)
     store, replication = b._runtime.peer.store, b._runtime.peer._replication
-    until(lambda: not replication._unpushed)  # else it would tell of the loss as of a removal
+    # Wait until the writes are pushed, or the node would replicate the corruption as a removal.
+    until(lambda: not replication._unpushed)
     with b._door.held():
         del store.entries[next(key for key in store.entries if b"k200" in key)]
         store.order.forget()
@@ -163,7 +168,7 @@ def test_members_compare_their_data_on_demand(two):
     assert a.verify(timeout=20) == {"b": 0}
 
 
-def test_a_watch_goes_on_where_it_was(two):
+def test_watch_resumes_from_its_position(two):
     a, _ = two
     changes = a.watch("m")
     assert next(changes) == Snapshot({})
@@ -172,7 +177,7 @@ def test_a_watch_goes_on_where_it_was(two):
     assert next(a.watch("m", since=since)) == EntryPut("m", "k", 1)
 
 
-def test_a_full_node_takes_what_others_write(two):
+def test_full_node_still_accepts_remote_writes(two):
     a, b = two
     settings = {"bind": "127.0.0.1:0", "profile": "local", "join": [str(a.address)]}
     with BlockingNode(Config(name="c", memory_limit="4 KiB", **settings)) as c:
@@ -188,7 +193,7 @@ def test_a_full_node_takes_what_others_write(two):
             c.set("s").add("new")
 
 
-def test_a_node_that_is_full_of_sessions_has_room_when_they_have_ended():
+def test_full_node_accepts_writes_again_after_entries_expire():
     with BlockingNode(config("a", memory_limit=20_000)) as node:
         sessions = node.map("sessions")
         with suppress(OverLimit):
@@ -196,15 +201,15 @@ def test_a_node_that_is_full_of_sessions_has_room_when_they_have_ended():
                 sessions.put(f"{number}", "x" * 1000, ttl=2)
         assert 15 < len(sessions) <= 20
 
-        def has_room():
+        def can_write():
             with suppress(OverLimit):
                 return sessions.put("another", "x" * 1000, ttl=60)
 
-        until(has_room)
+        until(can_write)
         until(lambda: list(sessions) == ["another"])
 
 
-def test_limits_of_keys_values_and_the_disk(tmp_path):
+def test_key_value_and_disk_limits_are_enforced(tmp_path):
     settings = {"name": "n", "bind": "127.0.0.1:0", "profile": "local", "data_dir": tmp_path}
     with BlockingNode(Config(max_value=10, max_key=20, disk_limit="100 KiB", **settings)) as node:
         with pytest.raises(OverLimit, match="a value of 12 bytes is larger than max_value, 10"):
@@ -219,12 +224,12 @@ def test_limits_of_keys_values_and_the_disk(tmp_path):
     ("field", "value"),
     [("max_value", "17 MiB"), ("max_key", 0), ("memory_limit", "much"), ("horizon", 0)],
 )
-def test_limits_that_make_no_sense_are_named(field, value):
+def test_invalid_limit_error_names_the_setting(field, value):
     with pytest.raises(ConfigError, match=field):
         Config(name="n", **{field: value})
 
 
-def test_a_whole_name_ends_at_all_members(two):
+def test_name_expires_at_all_members(two):
     a, b = two
     a.counter("short").increment()
     a.set("long").add("x")
@@ -236,15 +241,16 @@ def test_a_whole_name_ends_at_all_members(two):
     until(lambda: a.names() == b.names() == {"long": "set"})
     with pytest.raises(KeyError):
         a.expire("short", 1)
-    with pytest.raises(ValueError, match="a name lasts"):
+    with pytest.raises(ValueError, match="expiry must be more than 0"):
         a.expire("long", 0)
 
 
-def test_what_an_earlier_release_left_is_kept_until_something_is_erased(tmp_path):
+def test_pre_upgrade_database_is_retained_until_an_erasure(tmp_path):
     settings = Config(name="n", bind="127.0.0.1:0", profile="local", data_dir=tmp_path)
     with BlockingNode(settings) as node:
         node.map("m")["k"] = "as it was"
-    with sqlite3.connect(tmp_path / FILE) as database:  # until 0.1.0, there was no such record
+    # Releases before 0.1.0 did not write this record.
+    with sqlite3.connect(tmp_path / FILE) as database:
         database.execute("DELETE FROM records WHERE key = ?", (RECORD,))
         before = dict(database.execute("SELECT key, value FROM records"))
     database.close()
@@ -260,7 +266,7 @@ def test_what_an_earlier_release_left_is_kept_until_something_is_erased(tmp_path
     assert not (tmp_path / FORMER).exists()
 
 
-def test_a_dropped_name_does_not_end_any_more(two):
+def test_drop_cancels_the_expiry_of_a_name(two):
     a, b = two
     a.set("orders").add("old")
     a.expire("orders", 1)
@@ -279,7 +285,7 @@ def test_a_dropped_name_does_not_end_any_more(two):
         a.expire("orders", "1")
 
 
-def test_a_large_name_is_dropped_in_steps(two):
+def test_large_value_is_dropped_in_slices(two):
     a, b = two
     a.map("m").update({f"k{number}": number for number in range(2500)})
     a.sync(acks=2, timeout=20)
@@ -294,7 +300,7 @@ def test_a_large_name_is_dropped_in_steps(two):
     assert b.names() == {"m": "counter"}
 
 
-def test_an_erasure_names_members_that_left_with_their_disks(two, tmp_path):
+def test_erase_lists_members_that_left_with_a_disk(two, tmp_path):
     a, b = two
     a.map("m")["k"] = "secret word"
     a.sync(acks=2, timeout=10)
@@ -302,7 +308,7 @@ def test_an_erasure_names_members_that_left_with_their_disks(two, tmp_path):
     until(lambda: [member.state for member in a.members()] == ["alive", "left"])
     done = a.erase("m", timeout=20)
     assert (done.complete, done.waiting) == (False, ("b",))
-    assert shows(tmp_path / "b", b"secret word")
+    assert files_containing(tmp_path / "b", b"secret word")
     with BlockingNode(
         Config(
             name="b",
@@ -314,4 +320,4 @@ def test_an_erasure_names_members_that_left_with_their_disks(two, tmp_path):
     ) as again:
         again.sync(acks=2, timeout=20)
         assert a.erase("m", timeout=20).complete
-        assert not shows(tmp_path, b"secret word")
+        assert not files_containing(tmp_path, b"secret word")

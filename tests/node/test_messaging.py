@@ -1,4 +1,4 @@
-"""Nodes over real sockets: what one tells, all hear; what one asks, others answer."""
+"""Broadcasts and queries between nodes on real sockets."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from coterie.node import (
     UserEventsLost,
     where,
 )
-from coterie.node.messaging import BUSY_MAX
-from coterie.node.subscriptions import PENDING, PENDING_BYTES
+from coterie.node.messaging import MAX_CONCURRENT_HANDLERS
+from coterie.node.subscriptions import MAX_PENDING_BYTES, PENDING
 from tests.node.test_node import config, states, until
 
 
-def name_of(node: Node, _: Question) -> str:
+def respond_with_name(node: Node, _: Question) -> str:
     return node.name
 
 
@@ -44,13 +44,13 @@ async def four() -> AsyncIterator[list[Node]]:
         for index in range(4):
             tags = {"role": "web" if index % 2 else "db"}
             join = [str(node.address) for node in nodes[:1]]
-            made = Node(config(f"n{index}", join=join, tags=tags))
-            nodes.append(await stack.enter_async_context(made))
+            node = Node(config(f"n{index}", join=join, tags=tags))
+            nodes.append(await stack.enter_async_context(node))
         await until(lambda: all(states(node) == ["alive"] * 4 for node in nodes))
         yield nodes
 
 
-async def test_all_hear_what_one_tells_in_order(four: list[Node]) -> None:
+async def test_broadcasts_reach_all_members_in_order(four: list[Node]) -> None:
     readers = [node.broadcasts("deploy") for node in four]
     everything = four[3].broadcasts()
     await four[0].broadcast("other")
@@ -68,7 +68,7 @@ async def test_all_hear_what_one_tells_in_order(four: list[Node]) -> None:
     assert four[1].statistics().users["received"] == 101
 
 
-async def test_large_events_and_many_a_second_arrive_in_order(four: list[Node]) -> None:
+async def test_large_and_frequent_events_arrive_in_order(four: list[Node]) -> None:
     readers = [node.broadcasts("film") for node in four]
     sent = [[number, "x" * (60_000 if number % 100 == 0 else 100)] for number in range(2000)]
     async with trio.open_nursery() as nursery:
@@ -86,35 +86,37 @@ async def test_large_events_and_many_a_second_arrive_in_order(four: list[Node]) 
                 await four[0].broadcast("film", value)
 
 
-async def test_a_slow_reader_keeps_a_bounded_number_of_bytes() -> None:
+async def test_slow_subscriber_buffers_a_bounded_number_of_bytes() -> None:
     reader = BroadcastReader(None)
     for number in range(400):
         reader.notice(UserEvent("a", "t", number, number, 1, 2**16))
-    assert await anext(reader) == Lagged(400 - PENDING_BYTES // 2**16)
+    assert await anext(reader) == Lagged(400 - MAX_PENDING_BYTES // 2**16)
     first = await anext(reader)
     assert isinstance(first, UserEvent)
-    assert first.payload == 400 - PENDING_BYTES // 2**16
-    reader.notice(UserEvent("a", "t", 400, 400, 1, 2**16))  # there is room for another one now
+    assert first.payload == 400 - MAX_PENDING_BYTES // 2**16
+    # Reading an event has freed space for this event.
+    reader.notice(UserEvent("a", "t", 400, 400, 1, 2**16))
     assert isinstance(await anext(reader), UserEvent)
 
 
-async def test_what_cannot_be_carried_is_refused(four: list[Node]) -> None:
+async def test_invalid_payloads_and_arguments_are_rejected(four: list[Node]) -> None:
     with pytest.raises(ValueError, match="67584 bytes"):
         await four[0].broadcast("t", "x" * 70_000)
     with pytest.raises(TypeError):
         await four[0].query("t", object())
-    with pytest.raises(ValueError, match="a list, not the one text"):
+    with pytest.raises(ValueError, match="must be a list, got the string"):
         await four[0].query("t", where="n1")
     with pytest.raises(ValueError, match="waits from"):
         await four[0].query("t", timeout=0)
-    with pytest.raises(ValueError, match="not inf"):
+    with pytest.raises(ValueError, match="got inf"):
         await four[0].query("t", timeout=math.inf)
-    text: Any = "5"  # and not a gigabyte of fives
+    # Multiplying this string by the nanoseconds in a second would allocate a gigabyte.
+    text: Any = "5"
     with pytest.raises(TypeError, match="number of seconds"):
         await four[0].query("t", timeout=text)
 
 
-async def test_a_reader_that_is_too_slow_is_told_how_much_it_missed() -> None:
+async def test_slow_subscriber_gets_lagged_with_the_missed_count() -> None:
     async with Node(config("alone")) as node:
         reader = node.broadcasts()
         for number in range(PENDING + 3):
@@ -124,7 +126,7 @@ async def test_a_reader_that_is_too_slow_is_told_how_much_it_missed() -> None:
         assert await anext(reader) == UserEvent("n1", "t", 4, 5, 1)
 
 
-async def test_readers_end_with_the_node_and_nothing_can_be_sent_after() -> None:
+async def test_leave_ends_subscriptions_and_rejects_new_messages() -> None:
     async with Node(config("gone")) as node:
         reader = node.broadcasts()
         await node.broadcast("t", 1)
@@ -137,17 +139,17 @@ async def test_readers_end_with_the_node_and_nothing_can_be_sent_after() -> None
             node.broadcasts()
 
 
-async def test_what_answers_can_be_called() -> None:
+async def test_query_handler_must_be_callable() -> None:
     async with Node(config("a")) as node:
-        with pytest.raises(TypeError, match="'who' is a function, not 5"):
+        with pytest.raises(TypeError, match="'who' must be a function, got 5"):
             node.answer("who", 5)  # type: ignore[arg-type]
 
 
-async def test_tasks_that_share_a_reader_share_what_comes_and_all_come_to_the_end() -> None:
+async def test_shared_subscription_delivers_each_item_once_and_ends_for_all_tasks() -> None:
     node = Node(config("shared"))
     events = node.events()
     async with node:
-        node.answer("who", partial(name_of, node))
+        node.answer("who", partial(respond_with_name, node))
         readers = [events, node.broadcasts(), node.quorum_changes(), node.watch()]
         answers = await node.query("who", timeout=0.2)
         seen: list[object] = []
@@ -155,7 +157,7 @@ async def test_tasks_that_share_a_reader_share_what_comes_and_all_come_to_the_en
 
         async def read(reader: Any) -> None:
             with suppress(NodeClosed):
-                seen.extend([thing async for thing in reader])
+                seen.extend([item async for item in reader])
             ended.append(reader)
 
         with trio.fail_after(10):
@@ -163,14 +165,14 @@ async def test_tasks_that_share_a_reader_share_what_comes_and_all_come_to_the_en
                 for reader in [*readers, answers] * 3:
                     nursery.start_soon(read, reader)
                 await trio.testing.wait_all_tasks_blocked()
-                await node.broadcast("t", "heard once")
+                await node.broadcast("t", "delivered once")
                 await node.leave()
     assert len(ended) == 15
-    payloads = [getattr(thing, "payload", None) for thing in seen]
-    assert payloads.count("heard once") == payloads.count("shared") == 1
+    payloads = [getattr(item, "payload", None) for item in seen]
+    assert payloads.count("delivered once") == payloads.count("shared") == 1
 
 
-async def test_those_who_are_asked_answer_and_then_it_is_over(four: list[Node]) -> None:
+async def test_query_ends_when_all_members_have_responded(four: list[Node]) -> None:
     async def slowly(question: Question) -> Any:
         await trio.sleep(0.01)
         return [question.asker, question.topic, question.payload]
@@ -185,7 +187,7 @@ async def test_those_who_are_asked_answer_and_then_it_is_over(four: list[Node]) 
 
 
 @pytest.mark.parametrize(
-    ("meant", "expected"),
+    ("selection", "expected"),
     [
         ({"role": "web"}, ["n1", "n3"]),
         (["n2", "n3"], ["n2", "n3"]),
@@ -193,17 +195,17 @@ async def test_those_who_are_asked_answer_and_then_it_is_over(four: list[Node]) 
         ({"role": "none"}, []),
     ],
 )
-async def test_it_is_for_those_that_were_selected(
-    four: list[Node], meant: Any, expected: list[str]
+async def test_query_reaches_only_the_selected_members(
+    four: list[Node], selection: Any, expected: list[str]
 ) -> None:
     for node in four:
-        node.answer("who", partial(name_of, node))
+        node.answer("who", partial(respond_with_name, node))
     with trio.fail_after(5):
-        answers = await four[0].query("who", timeout=60, where=meant, relays=1)
+        answers = await four[0].query("who", timeout=60, where=selection, relays=1)
         assert sorted([answer.payload async for answer in answers]) == expected
 
 
-async def test_the_owner_of_a_key_gets_and_gives_megabytes(four: list[Node]) -> None:
+async def test_query_to_a_named_member_carries_megabytes(four: list[Node]) -> None:
     for node in four:
         node.answer("twice", lambda question: question.payload * 2)
     owner, photo = four[0].owner("sue").name, b"photo " * 500_000
@@ -212,7 +214,7 @@ async def test_the_owner_of_a_key_gets_and_gives_megabytes(four: list[Node]) -> 
         assert [(each.responder, each.payload) async for each in answers] == [(owner, photo * 2)]
 
 
-async def test_an_empty_list_of_names_selects_nobody(four: list[Node]) -> None:
+async def test_empty_list_of_names_selects_no_members(four: list[Node]) -> None:
     for node in four:
         node.answer("who", lambda _: 1)
     assert [each async for each in await four[0].query("who", 1, timeout=60, where=[])] == []
@@ -220,7 +222,7 @@ async def test_an_empty_list_of_names_selects_nobody(four: list[Node]) -> None:
     assert four[0].owner("sue", where=[]) is None
 
 
-async def test_a_function_that_fails_or_is_late_ends_nothing(
+async def test_failing_or_slow_handler_does_not_stop_the_node(
     four: list[Node], caplog: pytest.LogCaptureFixture
 ) -> None:
     def fails(_: Question) -> None:
@@ -236,25 +238,26 @@ async def test_a_function_that_fails_or_is_late_ends_nothing(
         answers = await four[0].query("q", timeout=1)
         assert [answer async for answer in answers] == []
     assert answers.silent == ("n2",)
-    assert "the answer to a query about 'q' failed" in caplog.text
+    assert "the handler for a query about 'q' failed" in caplog.text
     four[3].answer("q", None)
     assert states(four[0]) == ["alive"] * 4
 
 
-async def test_more_open_queries_than_there_may_be(four: list[Node]) -> None:
+async def test_too_many_open_queries_raise_node_busy(four: list[Node]) -> None:
     async def never(_: Question) -> None:
         await trio.sleep_forever()
 
     four[1].answer("q", never)
-    kept = [await four[0].query("q", timeout=60) for _ in range(64)]
+    open_queries = [await four[0].query("q", timeout=60) for _ in range(64)]
     with pytest.raises(NodeBusy, match="64 queries are open"):
         await four[0].query("q", timeout=60)
-    del kept[:]
+    del open_queries[:]
     gc.collect()
-    await four[0].query("q", timeout=60)  # those that nobody waits for are forgotten
+    # Queries whose iterators were dropped are cancelled, which frees their slots.
+    await four[0].query("q", timeout=60)
 
 
-async def test_a_reader_of_broadcasts_may_get_all_events() -> None:
+async def test_subscribe_all_adds_membership_events_to_a_broadcast_reader() -> None:
     async with Node(config("a")) as a:
         reader = BroadcastReader("deploy")
         a.subscribe_all(reader)
@@ -268,7 +271,7 @@ async def test_a_reader_of_broadcasts_may_get_all_events() -> None:
         assert event.topic == "deploy"
 
 
-async def test_a_flood_of_questions_is_declined() -> None:
+async def test_queries_beyond_the_handler_limit_are_declined() -> None:
     async with Node(config("flooded")) as node:
 
         async def never(_: Question) -> None:
@@ -276,9 +279,9 @@ async def test_a_flood_of_questions_is_declined() -> None:
 
         node.answer("q", never)
         peer = node._runtime.started_peer()
-        for number in range(BUSY_MAX + 20):
+        for number in range(MAX_CONCURRENT_HANDLERS + 20):
             node._runtime.messaging.on_effect(
                 QueryAsked(QueryId("x", 1, number), "q", None, 10**12), peer
             )
         await trio.testing.wait_all_tasks_blocked()
-        assert node._runtime.messaging.busy == BUSY_MAX
+        assert node._runtime.messaging.running_handlers == MAX_CONCURRENT_HANDLERS

@@ -1,4 +1,4 @@
-"""What a node is told of others."""
+"""Name conflicts between real nodes."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from coterie.node import NameConflict, Node
 from tests.node.test_node import config, until
 
 
-async def test_two_nodes_of_one_name_are_told_of_each_other_and_both_run() -> None:
+async def test_nodes_with_the_same_name_report_the_conflict_and_keep_running() -> None:
     async with Node(config("other")) as other, Node(config("a", join=[str(other.address)])) as a:
         await until(lambda: len(other.members()) == 2)
-        told = a.events()
+        a_events = a.events()
         async with Node(config("a", join=[str(other.address)])) as twin:
-            for node, events, rival in ((a, told, twin), (twin, twin.events(), a)):
+            for node, events, rival in ((a, a_events, twin), (twin, twin.events(), a)):
                 with trio.fail_after(5):
                     while not isinstance(conflict := await anext(aiter(events)), NameConflict):
                         pass

@@ -1,4 +1,4 @@
-"""A node embedded in a trio program, over real sockets, as the contract shows it."""
+"""The public API of `Node` in a trio application, on real sockets."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ def config(name: str, **settings: Any) -> Config:
     return Config(name=name, **(defaults | settings))
 
 
-async def until(holds: Callable[[], object], seconds: float = 20.0) -> None:
-    """Return when it holds, and fail when it does not in time."""
+async def until(condition: Callable[[], object], seconds: float = 20.0) -> None:
+    """Wait until `condition` is true, and fail after `seconds` seconds."""
     with trio.fail_after(seconds):
-        while not holds():  # noqa: ASYNC110  # what real sockets bring has no event to wait for
+        while not condition():  # noqa: ASYNC110  # an arbitrary condition has no event
             await trio.sleep(0.005)
 
 
@@ -59,7 +59,7 @@ def states(node: Node) -> list[str]:
     return [member.state for member in node.members()]
 
 
-async def test_three_nodes_share_what_each_of_them_writes(three: tuple[Node, Node, Node]) -> None:
+async def test_writes_replicate_among_three_nodes(three: tuple[Node, Node, Node]) -> None:
     one, two, last = three
     one.counter("visits").increment()
     two.set("online").add("alice")
@@ -73,13 +73,13 @@ async def test_three_nodes_share_what_each_of_them_writes(three: tuple[Node, Nod
     assert one.names("on") == {"online": "set"}
 
 
-async def test_a_name_has_one_type(three: tuple[Node, Node, Node]) -> None:
+async def test_name_cannot_be_opened_as_another_type(three: tuple[Node, Node, Node]) -> None:
     three[0].counter("visits").increment()
     with pytest.raises(CrdtError, match="'visits' is a counter, not a set"):
         three[0].set("visits")
 
 
-async def test_the_nodes_own_names_are_for_no_program() -> None:
+async def test_internal_names_are_not_accessible() -> None:
     async with Node(Config(bind="127.0.0.1:0")) as node:
         node.presence("room").add("ann")
         with pytest.raises(CrdtError, match="the node's own"):
@@ -101,7 +101,7 @@ async def test_members_show_names_addresses_and_tags() -> None:
         await until(lambda: b.members()[0].rtt is not None)
 
 
-async def test_a_node_estimates_the_round_trip_of_others(three: tuple[Node, Node, Node]) -> None:
+async def test_rtt_is_estimated_between_other_members(three: tuple[Node, Node, Node]) -> None:
     one = three[0]
     await until(lambda: one.rtt("web-2", "web-3") is not None)
     assert one.rtt("web-1", "web-1") == 0.0
@@ -109,7 +109,7 @@ async def test_a_node_estimates_the_round_trip_of_others(three: tuple[Node, Node
     assert 0 < (one.rtt("web-3", "web-1") or 0.0) < 5.0
 
 
-async def test_sync_that_cannot_be_reached_says_so_and_keeps_the_write(
+async def test_sync_timeout_reports_the_counts_and_keeps_the_write(
     three: tuple[Node, Node, Node],
 ) -> None:
     one, two, last = three
@@ -124,7 +124,7 @@ async def test_sync_that_cannot_be_reached_says_so_and_keeps_the_write(
     assert last.counter("visits").value == 1
 
 
-async def test_a_node_that_has_not_met_those_it_was_to_join_is_no_majority() -> None:
+async def test_node_that_has_not_joined_is_not_a_majority() -> None:
     async with Node(config("alone", join=["127.0.0.1:9"])) as node:
         node.counter("visits").increment()
         assert not node.converged()
@@ -134,7 +134,7 @@ async def test_a_node_that_has_not_met_those_it_was_to_join_is_no_majority() -> 
             assert (caught.value.reached, caught.value.wanted) == (1, 2)
 
 
-async def test_sync_returns_after_the_disk_and_the_saving_goes_on(tmp_path: Path) -> None:
+async def test_sync_waits_for_the_disk_and_later_writes_are_still_saved(tmp_path: Path) -> None:
     async with Node(config("kept", data_dir=tmp_path)) as node:
         disk = node._runtime.disk
         assert disk is not None
@@ -147,14 +147,14 @@ async def test_sync_returns_after_the_disk_and_the_saving_goes_on(tmp_path: Path
         await until(lambda: disk._saved == disk.given > 5)
 
 
-async def test_a_node_entered_in_a_cancelled_scope_does_not_start() -> None:
+async def test_node_does_not_start_in_a_cancelled_scope() -> None:
     with trio.fail_after(10), trio.move_on_after(0) as scope:
         async with Node(config("never")):
             raise AssertionError("it started")
     assert scope.cancelled_caught
 
 
-async def test_a_node_that_has_left_takes_no_writes_and_no_readers() -> None:
+async def test_node_rejects_writes_and_subscriptions_after_leaving() -> None:
     async with Node(config("gone")) as node:
         counter = node.counter("visits")
         await node.leave()
@@ -175,7 +175,9 @@ async def test_a_node_that_has_left_takes_no_writes_and_no_readers() -> None:
 
 
 @pytest.mark.long
-async def test_failed_members_count_for_a_majority(three: tuple[Node, Node, Node]) -> None:
+async def test_failed_members_count_toward_the_majority_total(
+    three: tuple[Node, Node, Node],
+) -> None:
     one, two, last = three
     one.block([two.address, last.address])
     await until(lambda: states(one) == ["alive", "failed", "failed"])
@@ -183,19 +185,19 @@ async def test_failed_members_count_for_a_majority(three: tuple[Node, Node, Node
         await one.sync(acks="majority", timeout=0.1)
 
 
-async def test_a_value_is_of_the_type_that_was_asked_for() -> None:
+async def test_opened_value_has_exactly_the_requested_type() -> None:
     async with Node(config("a")) as node:
         assert type(node.counter("visits")) is PNCounter
         assert type(node.open_value("online", ORSet)) is ORSet
 
 
-async def test_acks_that_make_no_sense_are_refused(three: tuple[Node, Node, Node]) -> None:
+async def test_invalid_acks_are_rejected(three: tuple[Node, Node, Node]) -> None:
     for acks in (0, -1, "most", True):
-        with pytest.raises(ValueError, match="acks is a number from 1"):
+        with pytest.raises(ValueError, match="acks must be a positive integer"):
             await three[0].sync(acks=acks, timeout=1.0)  # type: ignore[arg-type]
 
 
-async def test_a_cut_is_noticed_and_heals_by_itself(three: tuple[Node, Node, Node]) -> None:
+async def test_partition_is_detected_and_heals(three: tuple[Node, Node, Node]) -> None:
     one, two, last = three
     one.block([two.address, last.address])
     one.set("online").add("left side")
@@ -208,13 +210,13 @@ async def test_a_cut_is_noticed_and_heals_by_itself(three: tuple[Node, Node, Nod
     assert last.set("online").value == {"left side", "right side"}
 
 
-async def test_faults_are_off_unless_the_configuration_allows_them() -> None:
+async def test_block_requires_fault_injection() -> None:
     async with Node(config("careful")) as node:
         with pytest.raises(PermissionError, match="fault_injection is off"):
             node.block([Address("127.0.0.1", 1)])
 
 
-async def test_leaving_the_block_is_a_leave_and_not_a_failure() -> None:
+async def test_exiting_the_block_is_a_graceful_leave() -> None:
     async with Node(config("stays")) as stays:
         events: list[object] = []
 
@@ -234,7 +236,9 @@ async def test_leaving_the_block_is_a_leave_and_not_a_failure() -> None:
         assert [type(event) for event in events] == [MemberJoined, MemberLeft]
 
 
-async def test_events_asked_for_before_the_start_are_all(three: tuple[Node, Node, Node]) -> None:
+async def test_subscription_before_startup_gets_the_first_events(
+    three: tuple[Node, Node, Node],
+) -> None:
     fourth = Node(config("fourth", join=[str(three[0].address)]))
     events = fourth.events()
     async with fourth:
@@ -242,7 +246,7 @@ async def test_events_asked_for_before_the_start_are_all(three: tuple[Node, Node
         assert isinstance(await anext(events), MemberJoined)
 
 
-async def test_a_cancelled_node_still_says_goodbye() -> None:
+async def test_cancelled_node_leaves_gracefully() -> None:
     async with Node(config("stays")) as stays:
         with trio.move_on_after(60) as scope:
             async with Node(config("cancelled", join=[str(stays.address)])):
@@ -253,13 +257,13 @@ async def test_a_cancelled_node_still_says_goodbye() -> None:
         await until(lambda: states(stays) == ["left", "alive"])
 
 
-async def test_the_callers_own_error_comes_out_as_it_is() -> None:
+async def test_exception_in_the_block_propagates_unwrapped() -> None:
     with pytest.raises(KeyError, match="mine"):
         async with Node(config("careless")):
             raise KeyError("mine")
 
 
-async def test_an_error_in_a_task_of_the_node_stops_the_block(
+async def test_background_task_failure_interrupts_the_block(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def broken(_: Driver) -> None:
@@ -271,13 +275,13 @@ async def test_an_error_in_a_task_of_the_node_stops_the_block(
             await trio.sleep_forever()
 
 
-async def test_a_node_with_another_secret_never_becomes_a_member(
+async def test_node_with_another_secret_cannot_join(
     three: tuple[Node, Node, Node],
 ) -> None:
     one = three[0]
     before = one.digest()
-    stranger = config("stranger", secret="not yours", join=[str(node.address) for node in three])
-    async with Node(stranger) as outside:
+    outsider = config("stranger", secret="not yours", join=[str(node.address) for node in three])
+    async with Node(outsider) as outside:
         outside.counter("visits").increment(1000)
         await until(lambda: one.statistics().dropped.get("unopened", 0) >= 3)
         assert len(outside.members()) == 1
@@ -299,7 +303,7 @@ async def test_garbage_on_the_socket_is_counted_and_changes_nothing(
     assert one.digest() == before
 
 
-async def test_a_taken_port_is_one_clear_line() -> None:
+async def test_port_in_use_gives_a_single_line_error() -> None:
     async with Node(config("first")) as first:
         with pytest.raises(StartError) as caught:
             async with Node(config("second", bind=str(first.address))):
@@ -308,7 +312,7 @@ async def test_a_taken_port_is_one_clear_line() -> None:
     assert "\n" not in str(caught.value)
 
 
-async def test_a_restarted_node_has_its_data_its_id_and_its_friends_again(tmp_path: Path) -> None:
+async def test_restarted_node_recovers_its_data_id_and_members(tmp_path: Path) -> None:
     kept = config("kept", data_dir=tmp_path / "kept")
     async with Node(config("friend")) as friend:
         async with Node(kept) as node:
@@ -328,35 +332,35 @@ async def test_a_restarted_node_has_its_data_its_id_and_its_friends_again(tmp_pa
             assert states(friend) == ["alive", "alive"]
 
 
-async def test_one_directory_has_one_node(tmp_path: Path) -> None:
+async def test_data_directory_cannot_be_used_by_two_nodes(tmp_path: Path) -> None:
     async with Node(config("first", data_dir=tmp_path)):
         with pytest.raises(StartError, match="another process uses it"):
             async with Node(config("second", data_dir=tmp_path)):
                 pass
 
 
-async def test_a_directory_with_something_else_is_refused(tmp_path: Path) -> None:
+async def test_data_directory_with_an_invalid_database_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "state.db").write_bytes(b"this is no database" * 100)
     with pytest.raises(StartError, match="cannot be used"):
         async with Node(config("node", data_dir=tmp_path)):
             pass
 
 
-async def test_a_node_that_does_not_run_says_so() -> None:
+async def test_unstarted_node_raises_node_closed() -> None:
     node = Node(config("idle"))
     assert node.phase == "new"
     with pytest.raises(NodeClosed, match="was not started"):
         node.counter("visits")
 
 
-async def test_an_unreachable_join_address_does_not_keep_a_node_from_running() -> None:
+async def test_unreachable_join_address_does_not_prevent_startup() -> None:
     async with Node(config("hermit", join=["127.0.0.1:9", "no.such.host.invalid:7847"])) as node:
         node.counter("visits").increment()
         await node.sync(acks=1, timeout=1.0)
         assert states(node) == ["alive"]
 
 
-async def test_watching_begins_with_a_snapshot_and_tells_every_kind_of_change() -> None:
+async def test_watch_starts_with_a_snapshot_and_reports_each_kind_of_change() -> None:
     async with (
         Node(config("a")) as a,
         Node(config("b", join=[str(a.address)])) as b,
@@ -369,7 +373,8 @@ async def test_watching_begins_with_a_snapshot_and_tells_every_kind_of_change() 
                 b.map("config")["size"] = [1, 2]
             elif len(seen) == 2:
                 del a.map("config")["theme"]
-                a.counter("visits").increment()  # not watched
+                # This name is outside the watched prefix.
+                a.counter("visits").increment()
                 a.counter("config/visits").increment(2)
                 a.set("config/online").add("alice")
             elif len(seen) == 5:
@@ -386,7 +391,7 @@ async def test_watching_begins_with_a_snapshot_and_tells_every_kind_of_change() 
         ]
 
 
-async def test_a_slow_reader_is_told_that_it_lagged_and_gets_a_fresh_snapshot() -> None:
+async def test_slow_watcher_gets_lagged_and_a_new_snapshot() -> None:
     async with Node(config("busy")) as node:
         seen = []
         async for change in node.watch():
@@ -401,7 +406,7 @@ async def test_a_slow_reader_is_told_that_it_lagged_and_gets_a_fresh_snapshot() 
         assert seen[2] == Snapshot({"config": {f"{n:04}": n for n in range(5000)}})
 
 
-async def test_every_type_is_held_replicated_and_watched() -> None:
+async def test_every_crdt_type_is_replicated_and_watched() -> None:
     async with (
         Node(config("a")) as a,
         Node(config("b", join=[str(a.address)])) as b,
@@ -422,12 +427,12 @@ async def test_every_type_is_held_replicated_and_watched() -> None:
             "all/flag": True,
             "all/carts": {"ann": {"milk": 2, "tags": {"weekly"}}},
         }
-        told: dict[str, object] = {}
-        while told != expected:
+        received: dict[str, object] = {}
+        while received != expected:
             change = await anext(watch)
             assert isinstance(change, CounterChanged | ValueChanged)
             assert isinstance(change, CounterChanged) is (change.name == "all/stock")
-            told[change.name] = change.value
+            received[change.name] = change.value
         assert b.names("all/") == {
             "all/carts": "ormap",
             "all/flag": "flag",
@@ -445,7 +450,7 @@ async def test_every_type_is_held_replicated_and_watched() -> None:
             a.flag("all/register")
 
 
-async def test_a_watch_ends_with_an_error_when_the_node_leaves() -> None:
+async def test_watch_raises_when_the_node_leaves() -> None:
     async with Node(config("short")) as node:
         watch = node.watch()
         assert await anext(watch) == Snapshot({})
@@ -454,7 +459,7 @@ async def test_a_watch_ends_with_an_error_when_the_node_leaves() -> None:
             await anext(watch)
 
 
-async def test_a_killed_socket_is_seen_as_failed_and_not_as_left(
+async def test_unreachable_member_is_reported_as_failed_not_left(
     three: tuple[Node, Node, Node],
 ) -> None:
     one, two, last = three
@@ -468,7 +473,7 @@ async def test_a_killed_socket_is_seen_as_failed_and_not_as_left(
                 break
 
 
-async def test_tasks_that_sync_together_share_the_work_also_when_one_is_cancelled(
+async def test_concurrent_syncs_share_a_flush_even_if_some_are_cancelled(
     tmp_path: Path,
 ) -> None:
     async with Node(config("a", data_dir=tmp_path)) as node:
@@ -488,7 +493,8 @@ async def test_tasks_that_sync_together_share_the_work_also_when_one_is_cancelle
                 for number, scope in enumerate(scopes):
                     nursery.start_soon(put, str(number), scope)
                 await trio.lowlevel.checkpoint()
-                for scope in scopes[:3]:  # one of them does the work for all
+                # Cancel the first tasks, one of which is performing the shared flush.
+                for scope in scopes[:3]:
                     scope.cancel()
         assert len(done) >= 17
         assert len(commits) <= 4

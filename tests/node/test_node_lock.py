@@ -1,5 +1,5 @@
-"""Calls on a node from other threads and forked processes are refused, and change nothing. Those of
-signal handlers are never lost.
+"""The node lock rejects calls from foreign threads and forks, and never loses a signal handler's
+call.
 """
 
 import logging
@@ -20,10 +20,10 @@ import coterie
 from coterie.node import BlockingNode, CounterChanged, Node, NodeError, Snapshot
 from tests.node.test_node import config
 
-HERE = str(Path(coterie.__file__).resolve().parents[1])
+REPOSITORY_ROOT = str(Path(coterie.__file__).resolve().parents[1])
 
 
-async def test_a_write_in_another_thread_is_refused_and_changes_nothing():
+async def test_write_from_another_thread_is_rejected_and_changes_nothing():
     async with Node(config("a")) as node:
         watch = node.watch("count")
         assert await anext(watch) == Snapshot({})
@@ -50,7 +50,7 @@ async def test_a_write_in_another_thread_is_refused_and_changes_nothing():
             assert await anext(watch) == CounterChanged("count", 1)
 
 
-async def test_a_read_in_another_thread_is_refused_where_it_would_sort():
+async def test_read_that_sorts_the_index_is_rejected_in_another_thread():
     async with Node(config("a")) as node:
         entries = node.map("map")
         entries.update(dict.fromkeys("cab", 1))
@@ -58,10 +58,12 @@ async def test_a_read_in_another_thread_is_refused_where_it_would_sort():
             with pytest.raises(NodeError, match="from_thread"):
                 await trio.to_thread.run_sync(read)
         assert list(entries) == ["a", "b", "c"]
-    assert await trio.to_thread.run_sync(lambda: list(entries)) == ["a", "b", "c"], "it has ended"
+    assert await trio.to_thread.run_sync(lambda: list(entries)) == ["a", "b", "c"], (
+        "readable after the stop"
+    )
 
 
-async def test_another_run_of_trio_cannot_wait_for_a_node():
+async def test_another_trio_run_cannot_wait_for_the_node():
     async with Node(config("a")) as node:
         with pytest.raises(NodeError, match="from_thread"):
             await trio.to_thread.run_sync(trio.run, partial(node.sync, acks=1, timeout=1))
@@ -71,9 +73,9 @@ async def test_another_run_of_trio_cannot_wait_for_a_node():
                 await trio.to_thread.run_sync(trio.run, reader.__anext__)
 
 
-def test_a_node_needs_trio():
+def test_node_requires_trio():
     start = Node(config("a")).__aenter__()
-    with pytest.raises(NodeError, match="a node runs under trio"):
+    with pytest.raises(NodeError, match="must run under trio"):
         start.send(None)
 
 
@@ -99,48 +101,55 @@ trio.run(main)
 """
 
 
-def test_a_forked_process_is_refused_and_holds_neither_directory_nor_port(tmp_path):
+def test_forked_child_is_rejected_and_releases_the_directory_and_port(tmp_path):
     async def again(port):
         async with Node(config("a", data_dir=tmp_path, bind=f"127.0.0.1:{port}")) as node:
             assert node.counter("visits").value == 1
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-c", FORK, str(tmp_path)], **pipes) as parent:
-        said = sorted([parent.stdout.readline(), parent.stdout.readline()])
-        assert said[1].startswith("ForkedError the node belongs to the process")
+        lines = sorted([parent.stdout.readline(), parent.stdout.readline()])
+        assert lines[1].startswith("ForkedError the node belongs to the process")
         assert parent.wait(20) == -9
-        trio.run(again, int(said[0]))  # the child still runs
+        # The forked child is still running at this point.
+        trio.run(again, int(lines[0]))
 
 
-# Signal handlers and finalisers: a tracer calls one at every so many lines of the package.
+# A trace function simulates signal handlers and finalizers, by running between lines of the
+# package.
 
 
 CALLS = 60
 
 
 class Handler:
-    """Calls `act` `CALLS` times before lines that this thread runs in the package, as a signal
-    handler may be called; not within itself.
+    """Simulates a signal handler by calling `act` before every `every`-th line of the package.
+
+    It stops after `CALLS` calls, and never interrupts itself.
     """
 
     def __init__(self, act, every):
         self.act = act
         self.every = every
         self.lines = self.calls = 0
-        self.within = False
+        self.is_active = False
 
     def __call__(self, frame, event, _):
-        if self.within or self.calls == CALLS or not frame.f_code.co_filename.startswith(HERE):
+        if (
+            self.is_active
+            or self.calls == CALLS
+            or not frame.f_code.co_filename.startswith(REPOSITORY_ROOT)
+        ):
             return None
         if event == "line":
             self.lines += 1
-            if self.lines % self.every == 0 and self.calls < CALLS and not self.within:
-                self.within = True
+            if self.lines % self.every == 0 and self.calls < CALLS and not self.is_active:
+                self.is_active = True
                 try:
                     self.calls += 1
                     self.act()
                 finally:
-                    self.within = False
+                    self.is_active = False
         return self
 
     def __enter__(self):
@@ -151,8 +160,8 @@ class Handler:
         sys.settrace(None)
 
 
-class Notes:
-    """What a handler does with a node: it counts in many ways how often it was called."""
+class HandlerWorkload:
+    """The body of the simulated signal handler. It counts its calls in several kinds of value."""
 
     def __init__(self, node):
         self.node = node
@@ -180,15 +189,15 @@ class Notes:
         assert self.node.tags is not None
 
     def check(self):
-        """Nothing was lost, and nothing came twice."""
+        """Assert that no call was lost or applied twice."""
         assert self.counter.value == self.number == len(self.elements)
         assert self.entries.value == {str(n): n for n in range(1, self.number + 1)}
         assert self.limiter.counted("ann")[0] == self.number
         assert list(self.lobby) == [self.number]
 
 
-def change(node, number):
-    """What a program does meanwhile."""
+def main_workload(node, number):
+    """Make the calls that the signal handler interrupts."""
     node.counter("stock").increment(2)
     node.counter("stock").reset()
     node.map("pages").update({str(n): number for n in range(3)})
@@ -202,27 +211,30 @@ def change(node, number):
 
 
 @pytest.mark.parametrize("every", [97, 331])
-def test_a_signal_handler_calls_a_blocking_node_at_any_line(every):
+def test_signal_handler_can_call_a_blocking_node_at_any_line(every):
     with BlockingNode(config("a")) as node:
-        notes = Notes(node)
-        with Handler(notes, every) as handler:
+        workload = HandlerWorkload(node)
+        with Handler(workload, every) as handler:
             for number in range(40):
-                change(node, number)
+                main_workload(node, number)
             node.sync(acks=1, timeout=20)
         assert handler.calls == CALLS
-        notes.check()
+        workload.check()
         assert node.counter("sold").value == 40 == len(node.presence("shop"))
         with node._door.held():
             node._runtime.started_peer().check()
 
 
 def check_opening(node):
-    """A value is opened as usual when a handler writes at any one line of that."""
+    """Check that opening a value succeeds if a handler writes at any single line of the
+    operation.
+    """
     stock, before = node.counter("stock"), node.set("before")
 
     def write():
         before.add(str(uuid4()))
-        len(before)  # sorts it in
+        # Reading the length sorts the new key into the index.
+        len(before)
 
     for line in range(1, 1000):
         stock.increment()
@@ -235,35 +247,35 @@ def check_opening(node):
     assert line > 20
 
 
-def test_a_signal_handler_comes_into_the_opening_of_a_value():
+def test_signal_handler_can_interrupt_opening_a_value():
     with BlockingNode(config("a")) as node:
         check_opening(node)
 
 
-async def test_a_signal_handler_comes_into_the_opening_of_a_value_under_trio():
+async def test_signal_handler_can_interrupt_opening_a_value_under_trio():
     async with Node(config("a")) as node:
         check_opening(node)
 
 
 @pytest.mark.parametrize("every", [97, 331])
-async def test_a_signal_handler_calls_a_node_under_trio_at_any_line(every):
-    """Also while the node itself works."""
+async def test_signal_handler_can_call_a_trio_node_at_any_line(every):
+    """This includes the lines of the node's own background work."""
     async with Node(config("a")) as node, Node(config("b", join=[str(node.address)])) as other:
-        notes = Notes(node)
-        with Handler(notes, every) as handler:
+        workload = HandlerWorkload(node)
+        with Handler(workload, every) as handler:
             for number in range(20):
-                change(node, number)
+                main_workload(node, number)
                 await trio.lowlevel.checkpoint()
             await node.sync(acks=2, timeout=20)
         assert handler.calls == CALLS
-        notes.check()
+        workload.check()
         assert node.counter("sold").value == 20 == len(node.presence("shop"))
         await node.sync(acks=2, timeout=20)
         assert other.digest() == node.digest()
         node._runtime.started_peer().check()
 
 
-def test_a_call_whose_outcome_counts_is_refused_within_a_step():
+def test_non_deferrable_call_is_rejected_in_a_critical_section():
     with BlockingNode(config("a")) as node:
         seats = node.bounded("seats")
         seats.increment(5)
@@ -279,8 +291,10 @@ def test_a_call_whose_outcome_counts_is_refused_within_a_step():
         assert (seats.value, node.counter("visits").value) == (5, 2)
 
 
-def test_a_change_within_a_read_is_told_to_the_others_at_once():
-    """The node's thread sleeps, and no timer is near."""
+def test_write_nested_in_a_read_wakes_the_node():
+    """The node's thread is asleep with no timer due soon, so only an explicit wakeup delivers
+    it.
+    """
     with BlockingNode(config("a")) as node:
         node.set("s").add("x")
         watch = node.watch("visits", timeout=20)
@@ -290,8 +304,8 @@ def test_a_change_within_a_read_is_told_to_the_others_at_once():
         assert next(watch) == CounterChanged("visits", 1)
 
 
-def test_the_log_waits_for_no_thread_that_reads_the_node():
-    """A handler of the program formats a value, and is locked meanwhile."""
+def test_logging_does_not_deadlock_with_a_handler_that_reads_the_node():
+    """An application's log handler reads the node while it holds its own lock."""
     with BlockingNode(config("a")) as node:
         formatting, registered = threading.Event(), threading.Event()
 
@@ -329,7 +343,7 @@ visits = node.counter("visits")
 visits.increment()
 if not os.fork():
     signal.signal(signal.SIGALRM, lambda *_: visits.increment())
-    signal.setitimer(signal.ITIMER_REAL, 0.0005, 0.002)  # while this process waits for its start
+    signal.setitimer(signal.ITIMER_REAL, 0.0005, 0.002)  # fires while the child's node starts
     visits.increment()
     signal.setitimer(signal.ITIMER_REAL, 0)
     print(visits.value > 2, flush=True)
@@ -338,16 +352,16 @@ os.wait()
 """
 
 
-def test_a_signal_handler_calls_while_a_forked_process_starts_its_node():
+def test_signal_handler_can_call_while_a_forked_child_rejoins():
     done = subprocess.run(
         [sys.executable, "-c", REJOIN], capture_output=True, text=True, timeout=40, check=False
     )
     assert done.stdout == "True\n", done.stderr
 
 
-def test_what_a_call_sets_off_runs_in_the_thread_of_the_node():
+def test_call_soon_runs_the_callback_in_the_node_thread():
     threads = SimpleQueue()
     with BlockingNode(config("a")) as node:
-        door = node._door
-        door.call(door.call_soon, lambda: threads.put(get_ident()))
-        assert threads.get(timeout=20) == door.thread != get_ident()
+        lock = node._door
+        lock.call(lock.call_soon, lambda: threads.put(get_ident()))
+        assert threads.get(timeout=20) == lock.thread != get_ident()

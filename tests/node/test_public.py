@@ -1,4 +1,4 @@
-"""What programs import from `coterie.node` says what it does."""
+"""The public classes of `coterie.node` must be documented."""
 
 import inspect
 
@@ -12,7 +12,7 @@ CLASSES = [
 
 
 @pytest.mark.parametrize("kind", CLASSES)
-def test_a_class_and_its_calls_have_docstrings(kind):
+def test_public_class_and_its_methods_have_docstrings(kind):
     own = [base for base in kind.__mro__ if base.__module__.startswith("coterie.")]
     members = {name: member for base in reversed(own) for name, member in vars(base).items()}
     calls = {

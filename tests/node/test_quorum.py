@@ -1,4 +1,4 @@
-"""The quorum view of a node: to be looked at, and to be waited for."""
+"""A node's quorum view, its subscription, and the `expected` setting."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ from coterie.node.subscriptions import QuorumReader
 from tests.node.test_node import config, until
 
 
-async def test_a_node_tells_its_view_and_when_it_changed(autojump_clock: trio.abc.Clock) -> None:
+async def test_quorum_reader_delivers_only_changed_states(autojump_clock: trio.abc.Clock) -> None:
     view = QuorumView("unknown", 1, 1)
     reader = QuorumReader(lambda: view)
     assert await anext(reader) == QuorumView("unknown", 1, 1)
     reader.notice()
     with trio.move_on_after(1) as scope:
         await anext(reader)
-    assert scope.cancelled_caught  # it changed and changed back before anybody looked
+    # The state is the same as at the last read, so nothing is delivered.
+    assert scope.cancelled_caught
     view = QuorumView("majority", 1, 1)
     reader.notice()
     assert await anext(reader) == view
@@ -33,7 +34,7 @@ async def test_a_node_tells_its_view_and_when_it_changed(autojump_clock: trio.ab
         await anext(reader)
 
 
-async def test_a_lonely_node_is_its_own_majority_or_a_minority_of_those_expected() -> None:
+async def test_single_node_is_a_majority_unless_more_members_are_expected() -> None:
     async with Node(config("a")) as a, Node(config("b", expected=["b", "c", "d"])) as b:
         assert a.quorum.state == b.quorum.state == "unknown"
         seen = {"a": [], "b": []}  # type: dict[str, list[str]]
@@ -53,10 +54,10 @@ async def test_a_lonely_node_is_its_own_majority_or_a_minority_of_those_expected
     assert a.quorum.state == "unknown"
 
 
-async def test_one_node_says_for_all_that_a_member_of_an_earlier_run_will_not_return(
+async def test_force_leave_of_a_remembered_member_applies_to_all_members(
     tmp_path: Path,
 ) -> None:
-    """After a power cut all remember the one that is still missing."""
+    """After a restart of the whole cluster, every member remembers the member that is missing."""
 
     def settings(name: str, **more: Any) -> Config:
         return config(name, data_dir=tmp_path / name, **more)
@@ -74,7 +75,7 @@ async def test_one_node_says_for_all_that_a_member_of_an_earlier_run_will_not_re
         assert listed == {"a": "alive", "b": "alive", "c": "failed"}
         a.force_leave("c")
         await until(lambda: a.quorum.missing == b.quorum.missing == ())
-        with pytest.raises(ValueError, match="'c' is no other member"):
+        with pytest.raises(ValueError, match="cannot force 'c' to leave"):
             b.force_leave("c")
     async with Node(settings("a")) as a, Node(settings("b", join=[str(a.address)])) as b:
         await until(lambda: len(a.members()) == len(b.members()) == 2)
@@ -82,18 +83,18 @@ async def test_one_node_says_for_all_that_a_member_of_an_earlier_run_will_not_re
 
 
 @pytest.mark.parametrize("expected", [0, -1, True, 1.5, "5", [], ["", "a"], [1], 10**6, b"a"])
-def test_what_cannot_be_expected_is_refused(expected: object) -> None:
+def test_invalid_expected_setting_is_rejected(expected: object) -> None:
     with pytest.raises(ConfigError, match="expected: "):
         Config(name="a", expected=expected)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("text", ["-1", "0", "5.0", "1e3", "99999999999", ""])
-def test_a_number_that_cannot_be_is_no_name(text: str) -> None:
+def test_invalid_number_is_not_parsed_as_a_member_name(text: str) -> None:
     with pytest.raises(ConfigError, match="expected: "):
         Config(name="a", expected=parse_expected(text))
 
 
-def test_what_is_expected_is_a_number_or_names() -> None:
+def test_expected_accepts_a_number_or_names() -> None:
     assert Config(name="a").expected is None
     assert Config(name="a", expected=3).expected == 3
     assert Config(name="a", expected=["b", "a", "b"]).expected == ("b", "a")

@@ -1,4 +1,4 @@
-"""A watch goes on where another one was."""
+"""Resuming a watch from a position, and throttling the subscriptions of many clients."""
 
 import pytest
 import trio
@@ -39,7 +39,7 @@ def read(watcher):
     return items
 
 
-def test_a_watch_that_goes_on_gets_only_what_has_changed(store):
+def test_resumed_watch_gets_only_the_changes(store):
     first = watch(store)
     assert read(first) == [Snapshot({"m": {"a": 1, "b": 2}})]
     since = first.position
@@ -54,7 +54,7 @@ def test_a_watch_that_goes_on_gets_only_what_has_changed(store):
     assert read(watch(store, since, prefix="n")) == []
 
 
-def test_a_position_does_not_pass_what_was_not_read(store):
+def test_position_does_not_advance_past_unread_changes(store):
     watcher = watch(store)
     read(watcher)
     elements = store.open("s", ORSet)
@@ -68,7 +68,7 @@ def test_a_position_does_not_pass_what_was_not_read(store):
     assert isinstance(again[-1], ElementRemoved)
 
 
-def test_a_watch_goes_on_after_a_restart(store):
+def test_watch_resumes_after_a_restart(store):
     watcher = watch(store)
     read(watcher)
     since, disk = watcher.position, dict(store.take_records())
@@ -79,7 +79,7 @@ def test_a_watch_goes_on_after_a_restart(store):
     assert read(watch(later, since)) == [EntryPut("m", "c", 3)]
 
 
-def test_changes_are_known_for_a_while_after_the_log_was_cut(store):
+def test_watch_resumes_shortly_after_log_truncation(store):
     watcher = watch(store)
     read(watcher)
     since = watcher.position
@@ -90,7 +90,7 @@ def test_changes_are_known_for_a_while_after_the_log_was_cut(store):
     assert read(watch(store, since)) == [EntryPut("m", "c", 3), EntryDeleted("m", "a")]
 
 
-def test_a_key_that_changes_again_comes_after_what_it_tells_of(store):
+def test_rewritten_key_is_delivered_after_the_changes_it_depends_on(store):
     watcher = watch(store)
     read(watcher)
     values = store.open("m", LWWMap)
@@ -106,7 +106,7 @@ def test_a_key_that_changes_again_comes_after_what_it_tells_of(store):
     assert read_so_far == {"order 0": 0, "order 1": 1, "order 2": 2, "newest": 2}
 
 
-def test_a_watch_goes_on_when_a_name_gets_another_type(store):
+def test_watch_continues_when_a_name_changes_type(store):
     watcher = watch(store)
     store.open("n", PNCounter).increment()
     read(watcher)
@@ -122,7 +122,7 @@ def test_a_watch_goes_on_when_a_name_gets_another_type(store):
     ]
 
 
-def test_where_the_changes_are_not_known_any_more_there_is_a_snapshot(store):
+def test_resumed_watch_gets_a_snapshot_if_the_history_is_gone(store):
     watcher = watch(store)
     read(watcher)
     since = watcher.position
@@ -134,13 +134,13 @@ def test_where_the_changes_are_not_known_any_more_there_is_a_snapshot(store):
 
 
 @pytest.mark.parametrize("since", ["", "nonsense", "é", "AgCQ"])
-def test_what_is_no_position_is_refused(store, since):
-    with pytest.raises(ValueError, match="no position of a watch"):
+def test_invalid_position_is_rejected(store, since):
+    with pytest.raises(ValueError, match="not a valid watch position"):
         watch(store, since)
 
 
-async def test_few_of_many_clients_read_before_other_tasks_run():
-    """Three thousand that went on at once kept a member silent for seconds."""
+async def test_throttled_readers_let_other_tasks_run():
+    """Without throttling, 3,000 clients made a member unresponsive for seconds."""
     readers, read = [EventReader() for _ in range(200)], 0
 
     async def client(reader):
@@ -159,4 +159,5 @@ async def test_few_of_many_clients_read_before_other_tasks_run():
             before = read
             await trio.lowlevel.checkpoint()
             steps.append(read - before)
-    assert max(steps) <= 2 * 16  # this task may see two rounds as one
+    # This task may observe two scheduler rounds as a single round.
+    assert max(steps) <= 2 * 16

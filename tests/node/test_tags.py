@@ -1,4 +1,4 @@
-"""Tags as a mapping: all of a change or none of it, and one change for what is done at once."""
+"""`node.tags`: changes are atomic, and consecutive changes are sent together."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from coterie.node.tags import Tags
 from tests.node.test_node import config, until
 
 
-class Kept:
-    """Tags without a node."""
+class FakeRuntime:
+    """Records the tags that are written, in place of a real runtime."""
 
     def __init__(self) -> None:
         self.written: list[dict[str, str]] = [{"role": "web"}]
@@ -30,9 +30,9 @@ class Kept:
         self.written.append(dict(tags))
 
 
-def test_it_is_a_mapping() -> None:
-    kept = Kept()
-    tags = kept.tags
+def test_tags_behave_as_a_mutable_mapping() -> None:
+    runtime = FakeRuntime()
+    tags = runtime.tags
     assert (dict(tags), len(tags), tags["role"]) == ({"role": "web"}, 1, "web")
     tags["zone"] = "a"
     del tags["role"]
@@ -43,11 +43,11 @@ def test_it_is_a_mapping() -> None:
     assert not tags
 
 
-def test_an_update_is_one_change() -> None:
-    kept = Kept()
-    kept.tags.update({"a": "1"}, b="2")
-    kept.tags.update([("c", "3")])
-    assert kept.written[1:] == [
+def test_update_is_a_single_write() -> None:
+    runtime = FakeRuntime()
+    runtime.tags.update({"a": "1"}, b="2")
+    runtime.tags.update([("c", "3")])
+    assert runtime.written[1:] == [
         {"role": "web", "a": "1", "b": "2"},
         {"role": "web", "a": "1", "b": "2", "c": "3"},
     ]
@@ -63,22 +63,22 @@ def test_an_update_is_one_change() -> None:
         dict.fromkeys(map(str, range(257)), ""),
     ],
 )
-def test_what_cannot_be_carried_changes_nothing(bad: dict[str, Any]) -> None:
-    kept = Kept()
+def test_invalid_tags_change_nothing(bad: dict[str, Any]) -> None:
+    runtime = FakeRuntime()
     with pytest.raises(ConfigError) as caught:
-        kept.tags.update({"good": "x"} | bad)
+        runtime.tags.update({"good": "x"} | bad)
     assert caught.value.field == "tags"
-    assert len(kept.written) == 1
+    assert len(runtime.written) == 1
     with pytest.raises(ConfigError):
         Config(name="a", tags=bad)
 
 
-def test_what_is_absent_cannot_be_deleted() -> None:
+def test_deleting_a_missing_tag_raises_key_error() -> None:
     with pytest.raises(KeyError):
-        del Kept().tags["nothing"]
+        del FakeRuntime().tags["nothing"]
 
 
-async def test_others_see_a_change_and_are_told_once() -> None:
+async def test_consecutive_changes_reach_other_members_as_a_single_event() -> None:
     async with (
         Node(config("a", tags={"role": "web"})) as a,
         Node(config("b", join=[str(a.address)])) as b,
@@ -97,12 +97,12 @@ async def test_others_see_a_change_and_are_told_once() -> None:
         a.tags["zone"] = "y"
 
 
-async def test_a_node_that_was_not_started_has_no_tags_yet() -> None:
+async def test_tags_cannot_be_set_before_startup() -> None:
     with pytest.raises(NodeClosed):
         Node(config("a")).tags["a"] = "b"
 
 
-async def test_tags_of_four_kibibytes_are_seen_by_others() -> None:
+async def test_tags_of_four_kibibytes_reach_other_members() -> None:
     large = {f"key {number}": "v" * 400 for number in range(10)}
     async with Node(config("a", tags=large)) as a, Node(config("b", join=[str(a.address)])) as b:
         await until(lambda: [dict(member.tags) for member in b.members()] == [large, {}])

@@ -1,4 +1,4 @@
-"""A watch tells of entries that end as of those that are removed."""
+"""A watch reports expired entries as removals."""
 
 from coterie.crdt import HybridClock, LWWMap, ORSet, Store
 from coterie.node.subscriptions import (
@@ -12,7 +12,7 @@ from coterie.node.subscriptions import (
 )
 
 
-def test_an_end_is_told_as_a_removal_and_once():
+def test_expiry_is_reported_once_as_a_removal():
     wall = [10**18]
     store = Store("a", HybridClock(lambda: wall[0]))
     watcher = Watcher(store, "")
@@ -25,8 +25,8 @@ def test_an_end_is_told_as_a_removal_and_once():
     ]  # fmt: skip
     wall[0] += 10**9
     store.ends.hide()
-    told = [watcher.poll() for _ in range(3)]
-    assert sorted(told[:2], key=repr) == [ElementRemoved("s", "x"), EntryDeleted("m", "k")]
+    changes = [watcher.poll() for _ in range(3)]
+    assert sorted(changes[:2], key=repr) == [ElementRemoved("s", "x"), EntryDeleted("m", "k")]
     for key in list(store.ended):
         store.drop_ended(key, at_once=True)
-    assert [told[2], watcher.poll()] == [YET, YET]
+    assert [changes[2], watcher.poll()] == [YET, YET]

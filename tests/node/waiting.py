@@ -1,4 +1,4 @@
-"""Waiting for real processes: a condition is polled until it holds, never slept for."""
+"""Polling helper for tests that involve real processes or threads, in place of fixed sleeps."""
 
 import time
 from collections.abc import Callable
@@ -6,10 +6,10 @@ from collections.abc import Callable
 import pytest
 
 
-def until(holds: Callable[[], object], seconds: float = 30.0) -> None:
-    """Return when it holds; fail the test when it does not in time."""
+def until(condition: Callable[[], object], seconds: float = 30.0) -> None:
+    """Wait until `condition` is true, and fail the test after `seconds` seconds."""
     deadline = time.monotonic() + seconds
-    while not holds():
+    while not condition():
         if time.monotonic() > deadline:
-            pytest.fail(f"did not hold within {seconds:g} s", pytrace=True)
+            pytest.fail(f"the condition was not met within {seconds:g} s", pytrace=True)
         time.sleep(0.02)

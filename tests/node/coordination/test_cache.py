@@ -1,4 +1,4 @@
-"""Caches of real nodes: what is kept, for whom, and until when."""
+"""`node.cache` on real nodes: invalidation, expiry and memoization."""
 
 import asyncio
 import gc
@@ -14,7 +14,7 @@ import trio
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.gossip.coordination.invalidations import KEYS_MAX, LIFE_MAX
 from coterie.node import ForkedError, NodeClosed
-from coterie.node.coordination.cache import name_of
+from coterie.node.coordination.cache import invalidation_name
 from coterie.sim.app import SimulatedCluster, run
 from tests.node.test_node import config, until
 from tests.node.waiting import until as wait_until
@@ -28,13 +28,13 @@ def node():
 
 @pytest.fixture
 def clock(node, monkeypatch):
-    """The node's clock, as a list with one number."""
+    """Replace the node's uptime clock with a single-element list that the test can advance."""
     now = [1000.0]
     monkeypatch.setattr(node._runtime.system, "uptime", lambda: now[0])
     return now
 
 
-async def test_an_invalidation_reaches_the_caches_of_all_members():
+async def test_invalidation_reaches_the_caches_of_all_members():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
         await until(lambda: a.converged() and b.converged())
         mine, theirs = a.cache("users"), b.cache("users")
@@ -46,7 +46,8 @@ async def test_an_invalidation_reaches_the_caches_of_all_members():
         mine.invalidate("ann")
         assert "ann" not in mine
         await until(lambda: "ann" not in theirs)
-        del theirs[(True, "x")]  # equal to (1, "x")
+        # This key equals (1, "x").
+        del theirs[(True, "x")]
         assert (1, "x") not in theirs
         await until(lambda: (1, "x") not in mine)
         assert mine["bob"] == theirs["bob"] == "Bob"
@@ -58,7 +59,7 @@ async def test_an_invalidation_reaches_the_caches_of_all_members():
         assert theirs.get("bob", 7) == 7
 
 
-def test_a_value_that_was_looked_for_before_an_invalidation_is_not_kept(node):
+def test_put_is_discarded_if_the_key_was_invalidated_after_the_miss(node):
     cache = node.cache("users")
     assert cache.get("ann") is None
     assert cache.get("bob") is None
@@ -72,7 +73,7 @@ def test_a_value_that_was_looked_for_before_an_invalidation_is_not_kept(node):
     assert not cache.put("carl", "old")
 
 
-def test_threads_do_not_take_the_misses_of_others_for_their_own(node):
+def test_misses_are_tracked_per_thread(node):
     cache, missed, kept = node.cache("users"), Event(), Event()
     results = []
 
@@ -93,7 +94,7 @@ def test_threads_do_not_take_the_misses_of_others_for_their_own(node):
     assert results == [False]
 
 
-def test_values_end_with_their_time_and_the_size(node, clock):
+def test_entries_expire_by_ttl_and_are_evicted_by_size(node, clock):
     cache = node.cache("users", size=3, ttl=60)
     for name in "abc":
         cache[name] = name
@@ -114,31 +115,31 @@ def test_values_end_with_their_time_and_the_size(node, clock):
     assert not [name for name in "bcde" if name in cache]
 
 
-def test_wrong_keys_and_times_are_refused(node):
+def test_invalid_keys_ttls_and_sizes_are_rejected(node):
     cache = node.cache("users")
-    for wrong in (object(), (1, object()), {1}):
+    for invalid in (object(), (1, object()), {1}):
         with pytest.raises(TypeError, match=r"cannot be part of a key|unhashable"):
-            cache.get(wrong)
-    for wrong in (0, -1, LIFE_MAX + 1, float("nan")):
+            cache.get(invalid)
+    for invalid in (0, -1, LIFE_MAX + 1, float("nan")):
         with pytest.raises(ValueError, match="more than 0 s and at most 3600 s"):
-            cache.put("a", 1, ttl=wrong)
+            cache.put("a", 1, ttl=invalid)
     with pytest.raises(TypeError, match="number of seconds"):
         cache.memoize(ttl="60")
-    with pytest.raises(ValueError, match="from 1"):
+    with pytest.raises(ValueError, match="positive integer"):
         node.cache("users", size=0)
-    with pytest.raises(TypeError, match="a text"):
+    with pytest.raises(TypeError, match="must be a str"):
         node.cache(7)
 
 
-def test_equal_keys_have_equal_names_and_others_have_not():
-    assert len({name_of(key) for key in (1, 1.0, True)}) == 1
-    assert name_of((1, ("a", True))) == name_of((1.0, ("a", 1)))
+def test_invalidation_names_match_only_for_equal_keys():
+    assert len({invalidation_name(key) for key in (1, 1.0, True)}) == 1
+    assert invalidation_name((1, ("a", True))) == invalidation_name((1.0, ("a", 1)))
     different = [1, "1", b"1", (1,), ((1,),), [1], {1: 1}, {"1": 1}, None, "None", 0.5, 2**80]
-    assert len({name_of(key) for key in different}) == len(different)
-    assert name_of({"a": 1, "b": 2}) == name_of({"b": 2, "a": 1})
+    assert len({invalidation_name(key) for key in different}) == len(different)
+    assert invalidation_name({"a": 1, "b": 2}) == invalidation_name({"b": 2, "a": 1})
 
 
-def test_many_invalidations_become_one_of_all_keys(node):
+def test_too_many_invalidations_collapse_into_a_clear(node):
     cache = node.cache("users")
     cache["kept"] = 1
     for number in range(KEYS_MAX):
@@ -150,7 +151,7 @@ def test_many_invalidations_become_one_of_all_keys(node):
         assert len(cache._attached()._map) == 1
 
 
-def test_nothing_is_cached_while_the_node_does_not_run():
+def test_cache_is_bypassed_while_the_node_is_stopped():
     node = BlockingNode(config("a"))
     cache, calls = node.cache("users"), []
 
@@ -162,7 +163,8 @@ def test_nothing_is_cached_while_the_node_does_not_run():
     assert [load("ann"), load("ann")] == ["Ann", "Ann"]
     with pytest.raises(NodeClosed):
         cache.get("ann")
-    for _ in range(2):  # started twice
+    # The second iteration restarts the node.
+    for _ in range(2):
         with node:
             calls.clear()
             assert [load("ann"), load("ann")] == ["Ann", "Ann"]
@@ -174,7 +176,7 @@ def test_nothing_is_cached_while_the_node_does_not_run():
         assert calls == ["ann", "ann"]
 
 
-def test_a_forked_process_does_not_use_what_its_parent_had(node):
+def test_forked_child_cannot_read_the_parents_entries(node):
     cache = node.cache("users")
     cache["ann"] = 1
     child = os.fork()
@@ -188,19 +190,19 @@ def test_a_forked_process_does_not_use_what_its_parent_had(node):
     assert cache["ann"] == 1
 
 
-# Functions.
+# Memoization.
 
 
-def test_results_are_kept_however_the_arguments_are_given(node):
+def test_memoize_caches_positional_and_keyword_calls(node):
     cache, calls = node.cache("prices"), Counter()
 
     @cache.memoize(ttl=60)
     def price(number, currency="EUR", *, options=None):
-        """The price."""
+        """Return the price."""
         calls[number] += 1
         return [number, currency, options]
 
-    assert price.__doc__ == "The price."
+    assert price.__doc__ == "Return the price."
     assert price(1) is price(1)
     assert price(1, "EUR") == price(number=1) == [1, "EUR", None]
     assert price(2, options={"sale": [1, 2]}) is price(2, options={"sale": [1, 2]})
@@ -214,13 +216,13 @@ def test_results_are_kept_however_the_arguments_are_given(node):
     assert price.__wrapped__(2) == [2, "EUR", None]
 
 
-def test_functions_of_one_cache_have_their_own_results(node):
+def test_memoized_functions_in_the_same_cache_do_not_collide(node):
     cache = node.cache("all")
     first, second = cache.memoize(lambda: 1), cache.memoize(lambda: 2)
     assert [first(), second(), first(), second()] == [1, 2, 1, 2]
 
 
-def test_methods_need_a_key_for_their_objects(node):
+def test_memoized_method_requires_a_key_function(node):
     cache = node.cache("shops")
 
     class Shop:
@@ -235,18 +237,18 @@ def test_methods_need_a_key_for_their_objects(node):
 
         @cache.memoize
         def stock(self):
-            """Has no key."""
+            """Do nothing. This method has no key function."""
 
     one, same, two = Shop(1), Shop(1), Shop(2)
     assert [one.price(5), same.price(5), two.price(5)] == [5, 5, 10]
     assert [one.calls, same.calls, two.calls] == [1, 0, 1]
     Shop.price.invalidate(same, 5)
     assert [one.price(5), one.calls] == [5, 2]
-    with pytest.raises(TypeError, match=r"Shop\.stock .* a Shop cannot be part of .* try: memoize"):
+    with pytest.raises(TypeError, match=r"Shop\.stock .* a Shop cannot be part of .* try: use mem"):
         one.stock()
 
 
-def test_generators_are_refused(node):
+def test_memoize_rejects_generators(node):
     with pytest.raises(TypeError, match="only once"):
 
         @node.cache("all").memoize
@@ -254,8 +256,8 @@ def test_generators_are_refused(node):
             yield 1
 
 
-def test_an_exception_goes_to_all_that_wait_and_is_not_kept(node, monkeypatch):
-    cache, go_on, calls, errors = node.cache("all"), Event(), [], []
+def test_exception_reaches_all_waiters_and_is_not_cached(node, monkeypatch):
+    cache, proceed, calls, errors = node.cache("all"), Event(), [], []
     arrived, take_off = Barrier(6), cache.take_off
 
     def counted(*args):
@@ -268,7 +270,7 @@ def test_an_exception_goes_to_all_that_wait_and_is_not_kept(node, monkeypatch):
     @cache.memoize()
     def load():
         calls.append(1)
-        go_on.wait()
+        proceed.wait()
         raise OSError("no answer")
 
     def call():
@@ -280,7 +282,7 @@ def test_an_exception_goes_to_all_that_wait_and_is_not_kept(node, monkeypatch):
     for thread in threads:
         thread.start()
     arrived.wait()
-    go_on.set()
+    proceed.set()
     for thread in threads:
         thread.join()
     assert len(errors) == 5
@@ -290,8 +292,8 @@ def test_an_exception_goes_to_all_that_wait_and_is_not_kept(node, monkeypatch):
     assert calls == [1, 1]
 
 
-def test_threads_that_need_one_result_compute_it_once(node):
-    together, calls = Barrier(8), []
+def test_concurrent_threads_share_a_computation(node):
+    barrier, calls = Barrier(8), []
 
     @node.cache("all").memoize()
     def load(key):
@@ -299,7 +301,7 @@ def test_threads_that_need_one_result_compute_it_once(node):
         return object()
 
     def call():
-        together.wait()
+        barrier.wait()
         return load("a")
 
     for _ in range(20):
@@ -311,30 +313,31 @@ def test_threads_that_need_one_result_compute_it_once(node):
         assert calls == ["a"]
 
 
-def test_a_result_that_was_begun_before_an_invalidation_is_given_but_not_kept(node):
-    begun, go_on, source, results = Event(), Event(), ["old"], []
+def test_result_invalidated_during_computation_is_returned_but_not_cached(node):
+    started, proceed, source, results = Event(), Event(), ["old"], []
 
     @node.cache("all").memoize()
     def load():
         found = source[0]
         if found == "old":
-            begun.set()
-            go_on.wait()
+            started.set()
+            proceed.wait()
         return found
 
     thread = Thread(target=lambda: results.append(load()))
     thread.start()
-    begun.wait()
+    started.wait()
     source[0] = "new"
     load.invalidate()
-    assert load() == "new"  # and does not wait for the old one
-    go_on.set()
+    # This call must not wait for the stale computation.
+    assert load() == "new"
+    proceed.set()
     thread.join()
     assert results == ["old"]
     assert load() == "new"
 
 
-def test_a_function_may_call_itself_also_with_the_same_arguments(node):
+def test_memoized_function_can_recurse_with_the_same_arguments(node):
     depth = []
 
     @node.cache("all").memoize()
@@ -350,26 +353,27 @@ def test_a_function_may_call_itself_also_with_the_same_arguments(node):
     assert twice() == 2
 
 
-def test_a_function_in_a_batch_does_not_wait_for_another_thread(node):
-    begun, results = Event(), []
+def test_memoized_call_in_a_batch_does_not_wait_for_another_thread(node):
+    started, results = Event(), []
 
     @node.cache("all").memoize()
     def load():
-        if not begun.is_set():
-            begun.set()
-            return node.counter("read").value  # waits until the batch is over
+        if not started.is_set():
+            started.set()
+            # This blocks until the batch ends.
+            return node.counter("read").value
         return 7
 
     with node.batch():
         thread = Thread(target=lambda: results.append(load.__wrapped__()))
         thread.start()
-        begun.wait()
+        started.wait()
         assert load() == 7
     thread.join()
     assert results == [0]
 
 
-def test_results_are_not_kept_alive_by_the_contexts_in_which_they_were_computed(node):
+def test_context_variables_do_not_keep_results_alive(node):
     class Result:
         pass
 
@@ -385,52 +389,53 @@ def test_results_are_not_kept_alive_by_the_contexts_in_which_they_were_computed(
 
 
 @pytest.mark.parametrize("kind", ["trio", "asyncio"])
-def test_tasks_that_need_one_result_compute_it_once(kind):
+def test_concurrent_tasks_share_a_computation(kind):
     calls = []
 
-    def prepare(node, begun, go_on):
+    def prepare(node, started, proceed):
         @node.cache("all").memoize(ttl=60)
         async def load(key):
             calls.append(key)
-            begun.set()
-            await go_on.wait()
+            started.set()
+            await proceed.wait()
             return object()
 
         return load
 
     async def with_trio():
         async with Node(config("a")) as a:
-            begun, go_on, results = trio.Event(), trio.Event(), []
-            load = prepare(a, begun, go_on)
+            started, proceed, results = trio.Event(), trio.Event(), []
+            load = prepare(a, started, proceed)
 
             async def call():
                 results.append(await load("a"))
 
             async with trio.open_nursery() as nursery:
-                with trio.CancelScope() as scope:  # the first one is cancelled: another goes on
+                # Cancel the computing task, so that a waiting task has to take over.
+                with trio.CancelScope() as scope:
                     async with trio.open_nursery() as first:
                         first.start_soon(call)
-                        await begun.wait()
+                        await started.wait()
                         for _ in range(5):
                             nursery.start_soon(call)
                         await trio.testing.wait_all_tasks_blocked()
                         scope.cancel()
-                go_on.set()
+                proceed.set()
             return results
 
     async def with_asyncio():
         async with AsyncioNode(config("a")) as a:
-            begun, go_on = asyncio.Event(), asyncio.Event()
-            load = prepare(a, begun, go_on)
+            started, proceed = asyncio.Event(), asyncio.Event()
+            load = prepare(a, started, proceed)
             assert asyncio.iscoroutinefunction(load)
             first = asyncio.create_task(load("a"))
-            await begun.wait()
+            await started.wait()
             others = [asyncio.create_task(load("a")) for _ in range(5)]
             await asyncio.sleep(0)
             first.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await first
-            go_on.set()
+            proceed.set()
             return await asyncio.gather(*others)
 
     results = trio.run(with_trio) if kind == "trio" else asyncio.run(with_asyncio())
@@ -439,19 +444,20 @@ def test_tasks_that_need_one_result_compute_it_once(kind):
     assert calls == ["a", "a"]
 
 
-def test_a_hit_does_not_wait_for_the_node(node):
+def test_cache_hit_does_not_take_the_node_lock(node):
     cache, results = node.cache("all"), []
     length = cache.memoize(len)
     cache["a"] = 1
     assert length("four") == 4
-    with node.batch():  # all calls that need the node wait until it ends
+    # The batch blocks every call that needs the node's lock.
+    with node.batch():
         thread = Thread(target=lambda: results.append((cache["a"], "a" in cache, length("four"))))
         thread.start()
         thread.join(10)
         assert results == [(1, True, 4)]
 
 
-def test_values_end_in_virtual_time():
+def test_entries_expire_in_virtual_time():
     async def main():
         async with SimulatedCluster(nodes=1) as cluster:
             cache = cluster["n0"].cache("all", ttl=600)
@@ -464,9 +470,9 @@ def test_values_end_in_virtual_time():
     run(main, seed=1)
 
 
-def test_values_that_are_too_old_are_dropped_although_nobody_asks(node, clock, monkeypatch):
-    given_back = []
-    monkeypatch.setattr(node._runtime.system, "trim_memory", lambda: given_back.append(1))
+def test_expired_entries_are_purged_in_the_background(node, clock, monkeypatch):
+    trimmed = []
+    monkeypatch.setattr(node._runtime.system, "trim_memory", lambda: trimmed.append(1))
 
     class Page:
         pass
@@ -478,10 +484,11 @@ def test_values_that_are_too_old_are_dropped_although_nobody_asks(node, clock, m
         page = Page()
         seen.append(weakref.ref(page))
         pages.put(number, page, ttl=number + 1)
-    pages.put(0, page, ttl=1)  # another one in its place
+    # Replace an existing entry.
+    pages.put(0, page, ttl=1)
     del page
     clock[0] += 30
     wait_until(lambda: [ref() for ref in seen] == [kept] + [None] * 20)
-    wait_until(lambda: given_back)
+    wait_until(lambda: trimmed)
     assert pages["kept"] is kept
-    assert pages.values._ending.keys() == {int(clock[0] - 30 + LIFE_MAX)}
+    assert pages.values._expiring.keys() == {int(clock[0] - 30 + LIFE_MAX)}

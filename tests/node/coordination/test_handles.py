@@ -1,4 +1,4 @@
-"""Presence, owners and leaders of real nodes, under trio, asyncio and in threads."""
+"""Presence, key ownership and leader election on real nodes of all three classes."""
 
 import asyncio
 import os
@@ -16,13 +16,13 @@ from tests.node.test_node import config, until
 from tests.node.waiting import until as wait_until
 
 
-async def pair(a, b):
+async def until_converged(a, b):
     await until(lambda: a.converged() and b.converged())
 
 
-async def test_entries_arrive_and_depart_at_another_member():
+async def test_presence_changes_reach_another_member():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
-        await pair(a, b)
+        await until_converged(a, b)
         mine, theirs = a.presence("lobby"), b.presence("lobby")
         mine.add("ann", {"from": "phone"})
         changes = theirs.watch()
@@ -43,24 +43,24 @@ async def test_entries_arrive_and_depart_at_another_member():
         assert not theirs
         with pytest.raises(KeyError):
             theirs.remove("ann")
-        for wrong in ("\0mine", "x" * 10_000):
+        for invalid in ("\0mine", "x" * 10_000):
             with pytest.raises(ValueError, match=r"topic|larger"):
-                a.presence(wrong)
+                a.presence(invalid)
         await b.leave()
         assert [change async for change in changes] == []
         with pytest.raises(NodeClosed):
             theirs.add("ann")
 
 
-async def test_a_block_of_a_leader_is_cancelled_when_another_one_leads():
+async def test_leadership_block_is_cancelled_when_another_member_leads():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
-        await pair(a, b)
-        began, over, terms = trio.Event(), trio.Event(), []
+        await until_converged(a, b)
+        elected, finished, terms = trio.Event(), trio.Event(), []
 
         async def work():
             async with a.leadership("job") as term:
                 terms.append(term)
-                began.set()
+                elected.set()
                 await trio.sleep_forever()
 
         async def lead():
@@ -69,21 +69,21 @@ async def test_a_block_of_a_leader_is_cancelled_when_another_one_leads():
             assert terms[0].lost
             with pytest.raises(LeadershipLost):
                 terms[0].check()
-            over.set()
+            finished.set()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lead)
             with trio.fail_after(10):
-                await began.wait()
+                await elected.wait()
                 await until(lambda: b.leader("job") is not None)
                 assert b.leader("job").name == "a"
-                # As after a partition: a leader with a later term is seen.
+                # Simulate a healed partition, after which a leader with a later term appears.
                 later = [2**62, "b", True]
                 b._runtime.peer.presences.add("\0leader job", "", later)
-                await over.wait()
+                await finished.wait()
 
 
-async def test_leadership_in_a_majority_needs_the_names_of_all():
+async def test_majority_leadership_requires_named_members():
     async with Node(config("a", expected=3)) as a:
         with pytest.raises(ValueError, match=r"needs the names of all members"):
             async with a.leadership("job", majority=True):
@@ -94,16 +94,16 @@ async def test_leadership_in_a_majority_needs_the_names_of_all():
                 assert term.member == "a"
 
 
-async def test_a_full_member_leads_and_no_name_of_a_leadership_ends_it():
+async def test_leadership_works_at_the_memory_limit_and_rejects_invalid_names():
     async with Node(config("a", memory_limit=20_000, max_key=60)) as a:
-        with pytest.raises(OverLimit, match="full"):  # noqa: PT012  # the one that is too many
+        with pytest.raises(OverLimit, match="full"):  # noqa: PT012  # some write hits the limit
             for number in range(1000):
                 a.map("m")[f"{number}"] = "x" * 100
         with pytest.raises(OverLimit, match="full"):
             a.presence("lobby").add("ann")
-        for wrong in ("x" * 5000, "\ud800"):
+        for invalid in ("x" * 5000, "\ud800"):
             with pytest.raises(ValueError, match=r"longer|surrogates"):
-                async with a.leadership(wrong):
+                async with a.leadership(invalid):
                     pass
         with trio.fail_after(10):
             async with a.leadership("job" * 100) as term:
@@ -111,14 +111,14 @@ async def test_a_full_member_leads_and_no_name_of_a_leadership_ends_it():
         assert a.phase == "running"
 
 
-async def test_the_owners_of_keys_are_told_and_change_with_the_members():
+async def test_owner_changes_follow_membership():
     async with Node(config("a")) as a:
         keys = [f"key {number}" for number in range(1200)]
         changes = a.owner_changes(keys)
         with trio.fail_after(20):
             assert {(await anext(changes)).owner.name for _ in keys} == {"a"}
             async with Node(config("b", join=[str(a.address)])) as b:
-                await pair(a, b)
+                await until_converged(a, b)
                 theirs = b.mine(keys)
                 moved = [(await anext(changes)).key for _ in theirs]
                 assert sorted(moved) == sorted(theirs)
@@ -126,11 +126,11 @@ async def test_the_owners_of_keys_are_told_and_change_with_the_members():
                 assert a.owners("key", 5) == [a.owner("key"), *a.owners("key", 5)[1:]]
                 assert a.owner("key", where=["b"]).name == "b"
                 assert a.owner("key", where={"role": "none"}) is None
-                with pytest.raises(ValueError, match="from 1"):
+                with pytest.raises(ValueError, match="positive number"):
                     a.owners("key", 0)
 
 
-def test_threads_and_tasks_of_asyncio_lead_in_turn():
+def test_blocking_and_asyncio_nodes_take_turns_leading():
     led = []
 
     async def main(a):
@@ -169,23 +169,26 @@ def test_threads_and_tasks_of_asyncio_lead_in_turn():
     assert len(set(led)) == 6
 
 
-def test_a_wish_to_lead_can_be_given_up():
+def test_candidacy_can_time_out():
     with BlockingNode(config("a")) as a:
         with a.leadership("job"), pytest.raises(TimeoutError), a.leadership("job", timeout=0.1):
             pass
         with a.leadership("job", timeout=10) as term:
             assert a.leader("job").name == "a"
             assert not term.lost
-        assert term.lost  # it is over
+        # The term ends with the block.
+        assert term.lost
         assert a.leader("job") is None
 
 
-def test_a_lost_leadership_leaves_no_trace_in_the_task():
-    """`asyncio.timeout` counts the cancellations of its task: one too many, and it never ends."""
+def test_lost_leadership_restores_the_asyncio_cancellation_count():
+    """`asyncio.timeout` relies on the task's cancellation count, and misbehaves if it is too
+    high.
+    """
 
     async def lose(node, ending):
         async with node.leadership("job"):
-            node._running().call(node._runtime.peer.elections.leave)
+            node._require_thread().call(node._runtime.peer.elections.leave)
             await ending()
 
     async def swallows():
@@ -213,7 +216,7 @@ def test_a_lost_leadership_leaves_no_trace_in_the_task():
     asyncio.run(main())
 
 
-def test_a_forked_process_does_not_know_whether_its_parent_leads():
+def test_term_lost_raises_in_a_forked_child():
     with BlockingNode(config("a")) as a, a.leadership("job") as term:
         assert not term.lost
         child = os.fork()

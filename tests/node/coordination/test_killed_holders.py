@@ -1,4 +1,6 @@
-"""Real processes without disks hold sharded maps under load: some are killed, then all replaced."""
+"""Sharded maps under load on real processes without disks, which are killed and then all
+replaced.
+"""
 
 import time
 from contextlib import ExitStack
@@ -11,7 +13,9 @@ SIZE = 8
 
 
 def write(node, first, seconds):
-    """Write for so long; the number after the last entry that was acknowledged."""
+    """Write entries for `seconds` seconds, and return the number after the last acknowledged
+    entry.
+    """
     entries, end, number = node.sharded(MAP), time.monotonic() + seconds, first
     while time.monotonic() < end:
         entries.put(f"{node.name} {number}", number, timeout=20)
@@ -20,7 +24,9 @@ def write(node, first, seconds):
 
 
 def lost(node, name, number):
-    """The entries that are not found, of those that a member has written."""
+    """Return the keys that are missing among the first `number` entries that the member `name`
+    wrote.
+    """
     entries, missing = node.sharded(MAP), []
     for first in range(0, number, 100):
         keys = {f"{name} {each}": each for each in range(first, min(number, first + 100))}
@@ -29,22 +35,22 @@ def lost(node, name, number):
     return missing
 
 
-def end(node):
+def leave(node):
     node.leave()
 
 
 @pytest.mark.parametrize(
     "kills", [1, pytest.param(60, marks=[pytest.mark.long, pytest.mark.timeout(1500)])]
 )
-def test_nothing_acknowledged_is_lost(kills):
+def test_acknowledged_writes_survive_kills_and_replacement(kills):
     with ExitStack() as stack:
 
         def start(*join):
-            made.append(Member(len(made), *join))
-            stack.callback(made[-1].process.kill)
-            return made[-1]
+            started.append(Member(len(started), *join))
+            stack.callback(started[-1].process.kill)
+            return started[-1]
 
-        made = []
+        started = []
         members = [start()]
         members += [start(members[0].address) for _ in range(SIZE - 1)]
         writers = members[:2]
@@ -52,7 +58,8 @@ def test_nothing_acknowledged_is_lost(kills):
         for _ in range(kills):
             for member in members:
                 member.call(wait_until_whole, SIZE)
-            time.sleep(2)  # as users are told: failures count until then
+            # The documented guarantee requires this much time between failures.
+            time.sleep(2)
             for writer in writers:
                 writer.begin(write, written[writer], 4 if kills == 1 else 8)
             members.pop(2).process.kill()
@@ -64,7 +71,7 @@ def test_nothing_acknowledged_is_lost(kills):
             members = [*(each for each in members if each is not old), new]
             for member in (old, *members):
                 member.call(wait_until_whole, SIZE + 1)
-            old.call(end)
+            old.call(leave)
             old.process.kill()
             if kills == 1 and old is writers[1]:
                 break

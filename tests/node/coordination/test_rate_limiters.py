@@ -1,4 +1,4 @@
-"""Limiters of real nodes, in all three kinds, and what they refuse."""
+"""Rate limiters on real nodes of all three classes, and their argument validation."""
 
 import asyncio
 import time
@@ -16,7 +16,7 @@ from tests.node.waiting import until as wait_until
 DAY = 24 * 3600
 
 
-async def test_a_limit_counts_the_hits_of_all_members():
+async def test_limiter_counts_the_hits_of_all_members():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
         await until(lambda: a.converged() and b.converged())
         mine, theirs = (node.limiter("login", rate=3, per=DAY) for node in (a, b))
@@ -35,12 +35,13 @@ async def test_a_limit_counts_the_hits_of_all_members():
         assert mine.count("ann", 7) == 7
         assert mine.counted("ann") == (7, 0)
         assert mine.remaining("ann") == 0
-        assert b.limiter("login", rate=3, per=DAY + 1).remaining("ann") == 3  # other windows
+        # A limiter with a different window length has separate counts.
+        assert b.limiter("login", rate=3, per=DAY + 1).remaining("ann") == 3
     with pytest.raises(NodeClosed):
         mine.hit("ann")
 
 
-def test_threads_share_a_limit():
+def test_limiter_is_exact_across_threads_of_a_node():
     with BlockingNode(config("a")) as a:
         limiter, admitted = a.limiter("calls", rate=500, per=DAY), []
 
@@ -57,7 +58,7 @@ def test_threads_share_a_limit():
             wait_until(lambda: b.limiter("calls", rate=500, per=DAY).remaining() == 0)
 
 
-async def test_what_is_no_limit_is_refused():
+async def test_invalid_limiter_arguments_are_rejected():
     async with Node(config("a")) as a:
         for rate, per, error in (
             ("5", 60, TypeError),
@@ -70,15 +71,15 @@ async def test_what_is_no_limit_is_refused():
             (5, 0, ValueError),
             (5, 10**9, ValueError),
         ):
-            with pytest.raises(error, match=r"^(rate|per) is"):
+            with pytest.raises(error, match=r"^(rate|per) must be"):
                 a.limiter("calls", rate=rate, per=per)
-        with pytest.raises(TypeError, match="name of a limiter is a text"):
+        with pytest.raises(TypeError, match="name of a limiter must be a str"):
             a.limiter(5, rate=5, per=60)
         limiter = a.limiter("calls", rate=5, per=60)
         for n, error in (("1", TypeError), (True, TypeError), (0, ValueError), (-1, ValueError)):
-            with pytest.raises(error, match="n is how often"):
+            with pytest.raises(error, match=r"^n must be"):
                 limiter.hit("key", n)
-            with pytest.raises(error, match="n is how often"):
+            with pytest.raises(error, match=r"^n must be"):
                 limiter.count("key", n)
         for key, error in (({"no": "key"}, TypeError), ("x" * 10**5, ValueError)):
             with pytest.raises(error):
@@ -91,7 +92,7 @@ async def test_what_is_no_limit_is_refused():
 
 
 @pytest.mark.parametrize("kind", [AsyncioNode, BlockingNode, Node])
-def test_a_limiter_needs_a_node_that_runs(kind):
+def test_limiter_requires_a_running_node(kind):
     limiter = kind(config("a")).limiter("calls", rate=5, per=60)
     with pytest.raises(NodeClosed, match="not started"):
         limiter.hit()
@@ -100,14 +101,15 @@ def test_a_limiter_needs_a_node_that_runs(kind):
 NAMES = ["a", "b"]
 
 
-async def test_an_exact_limit_lets_all_of_its_rate_through_and_no_more():
+async def test_exact_limiter_admits_exactly_its_rate():
     async with (
         Node(config("a", expected=NAMES)) as a,
         Node(config("b", expected=NAMES, join=[str(a.address)])) as b,
     ):
         mine, theirs = (node.exact_limiter("calls", rate=10, per=1.0) for node in (a, b))
         with trio.fail_after(30):
-            while not await mine.hit():  # a process that has just started has no share yet
+            # A process that has just started has no share until a later window.
+            while not await mine.hit():
                 end = mine.reset_at()
                 await until(lambda end=end: mine.reset_at() > end)
         admitted, now = {}, time.time()
@@ -126,7 +128,7 @@ async def test_an_exact_limit_lets_all_of_its_rate_through_and_no_more():
         assert scope.cancelled_caught
 
 
-def test_threads_and_tasks_of_asyncio_share_an_exact_limit():
+def test_blocking_and_asyncio_nodes_share_an_exact_limiter():
     async def main(a):
         async with AsyncioNode(config("b", expected=NAMES, join=[str(a.address)])) as b:
             mine, theirs = (node.exact_limiter("calls", rate=10, per=1.0) for node in (a, b))
@@ -151,6 +153,6 @@ def test_threads_and_tasks_of_asyncio_share_an_exact_limit():
 
 @pytest.mark.parametrize("expected", [None, 3])
 @pytest.mark.parametrize("kind", [AsyncioNode, BlockingNode, Node])
-def test_an_exact_limit_needs_the_names_of_all(kind, expected):
+def test_exact_limiter_requires_named_members(kind, expected):
     with pytest.raises(ValueError, match="needs the names of all members"):
         kind(config("a", expected=expected)).exact_limiter("calls", rate=5, per=60)

@@ -1,4 +1,4 @@
-"""`node.sharded`: the same at all kinds of nodes, over HTTP, for caches, and after restarts."""
+"""`node.sharded` on real nodes: replication, validation, restarts and handoff."""
 
 import asyncio
 from threading import Thread
@@ -15,7 +15,7 @@ from tests.node.waiting import until
 
 @pytest.fixture
 def three():
-    """Three nodes, of which the last one holds nothing."""
+    """Start three nodes. The last node has weight 0, so it stores no shards."""
     with (
         BlockingNode(config("a")) as a,
         BlockingNode(config("b", join=[str(a.address)])) as b,
@@ -28,7 +28,7 @@ def three():
         yield nodes
 
 
-def test_all_read_and_write_what_two_hold(three):
+def test_all_members_can_use_entries_stored_on_two(three):
     for number, node in enumerate(three):
         node.sharded("m").put(f"k{number}", [number, {"b": b"\0"}])
         node.sharded("other").put("k0", "apart")
@@ -47,22 +47,22 @@ def test_all_read_and_write_what_two_hold(three):
     until(lambda: three[2].sharded("m").get("short") is None)
 
 
-def test_a_value_may_have_megabytes(three):
+def test_value_can_be_several_megabytes(three):
     film = bytes(range(256)) * 2**13
     three[2].sharded("films").put("k", film, timeout=60)
     for node in three:
         assert node.sharded("films").get("k", timeout=60) == film
 
 
-def test_what_a_map_refuses_is_refused_before_anything_is_sent(three):
+def test_invalid_arguments_are_rejected_before_sending(three):
     entries = three[0].sharded("m")
-    for wrong, error in (
+    for invalid, error in (
         (object(), TypeError),
         ("\udcff", ValueError),
         ("x" * (2**24 + 1), ValueError),
     ):
         with pytest.raises(error):
-            entries.put("k", wrong)
+            entries.put("k", invalid)
     with pytest.raises(ValueError, match="a key of 4087 bytes is longer than 4086"):
         entries.put("k" * 4087, 1)
     with pytest.raises(ValueError, match="longer than 4096"):
@@ -76,7 +76,7 @@ def test_what_a_map_refuses_is_refused_before_anything_is_sent(three):
             entries.get(key)
     with pytest.raises(ValueError, match="ttl is more than 0"):
         entries.put("k", 1, ttl=-1)
-    with pytest.raises(TypeError, match="a name is a str"):
+    with pytest.raises(TypeError, match="name must be a str"):
         three[0].sharded(5)
     assert entries.get("k") is None
 
@@ -84,17 +84,17 @@ def test_what_a_map_refuses_is_refused_before_anything_is_sent(three):
 @pytest.mark.parametrize(
     "settings", [{"copies": 0}, {"copies": 8}, {"copies": 2.0}, {"shard_weight": -1}]
 )
-def test_settings_that_cannot_be_are_refused(settings):
+def test_invalid_shard_settings_are_rejected(settings):
     with pytest.raises(ConfigError, match="is not a number from"):
         Config(**settings)
 
 
-def test_settings_come_from_the_environment_too():
+def test_shard_settings_load_from_the_environment():
     loaded = Config.load(environ={"COTERIE_COPIES": "3", "COTERIE_SHARD_WEIGHT": "0.5"})
     assert (loaded.copies, loaded.shard_weight) == (3, 0.5)
 
 
-def test_where_nobody_holds_anything_the_error_says_so():
+def test_error_names_shard_weight_when_no_member_stores_shards():
     with BlockingNode(config("a", shard_weight=0)) as node:
         with pytest.raises(CopiesUnreachable, match="shard_weight"):
             node.sharded("m").put("k", 1, timeout=0.3)
@@ -102,7 +102,7 @@ def test_where_nobody_holds_anything_the_error_says_so():
             node.sharded("m").get("k", timeout=0.3)
 
 
-def test_a_full_member_takes_deletes_alone():
+def test_full_member_accepts_only_deletes():
     with BlockingNode(config("a", memory_limit="64 KiB")) as node:
         node.sharded("m").put("k", "small")
         node.map("full")["x"] = "x" * 70_000
@@ -111,7 +111,7 @@ def test_a_full_member_takes_deletes_alone():
         node.sharded("m").delete("k")
 
 
-async def test_entries_outlast_restarts_with_a_disk(tmp_path):
+async def test_entries_survive_a_restart_with_a_disk(tmp_path):
     settings = config("a", data_dir=tmp_path)
     async with Node(settings) as node:
         for number in range(50):
@@ -123,24 +123,24 @@ async def test_entries_outlast_restarts_with_a_disk(tmp_path):
     assert found == {f"k{number}": number for number in range(50) if number != 7}
 
 
-def test_a_process_that_starts_alone_has_what_three_held(tmp_path, monkeypatch):
+def test_single_process_recovers_the_shards_of_three(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     settings = Config.local("fewer", data_dir=tmp_path / "data")
     with BlockingNode(settings) as a, BlockingNode(settings) as b, BlockingNode(settings) as c:
         until(lambda: all(len(node.members()) == 3 for node in (a, b, c)))
         for number in range(50):
             a.sharded("m").put(f"k{number}", number)
-        ends = [Thread(target=node.close) for node in (a, b, c)]
-        for each in ends:
+        closers = [Thread(target=node.close) for node in (a, b, c)]
+        for each in closers:
             each.start()
-        for each in ends:
+        for each in closers:
             each.join()
     with BlockingNode(settings) as alone:
         until(lambda: alone.readiness.ready, 60)
         assert dict(alone.sharded("m").items()) == {f"k{n}": n for n in range(50)}
 
 
-def test_under_asyncio():
+def test_sharded_map_works_under_asyncio():
     async def main():
         async with AsyncioNode(config("a")) as node:
             entries = node.sharded("m")
@@ -154,7 +154,7 @@ def test_under_asyncio():
     asyncio.run(main())
 
 
-def test_a_member_that_leaves_with_the_only_copies_says_so(caplog):
+def test_member_warns_when_leaving_with_the_only_replicas(caplog):
     with BlockingNode(config("b", shard_weight=0)) as b:
         a = BlockingNode(config("a", join=[str(b.address)])).start()
         until(lambda: len(a.members()) == len(b.members()) == 2 and a.readiness.ready)
@@ -165,7 +165,7 @@ def test_a_member_that_leaves_with_the_only_copies_says_so(caplog):
         assert "no other member holds all of its data" in caplog.text
 
 
-def test_a_member_that_leaves_hands_its_copies_over(three):
+def test_leaving_member_hands_off_its_replicas(three):
     entries = three[2].sharded("m")
     for number in range(100):
         entries.put(f"k{number}", number)

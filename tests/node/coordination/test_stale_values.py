@@ -1,4 +1,4 @@
-"""How long cached values are out of date, in clusters with loss, partitions and restarts."""
+"""Bounds on the staleness of cached values, under packet loss, partitions and restarts."""
 
 from random import Random
 
@@ -7,34 +7,34 @@ import pytest
 from coterie.gossip.coordination import invalidations
 from coterie.gossip.coordination.invalidations import Invalidations
 from coterie.gossip.internal_maps import NONE
-from coterie.node.coordination.cache import CachedValues, name_of
+from coterie.node.coordination.cache import CachedValues, invalidation_name
 from coterie.sim import Faults, Simulation
 from tests.marks import few
 
-LIFE = 20.0
-"""Seconds that the values live: the bound in a partition."""
-CONNECTED = 5.0
-"""The bound for members that have been together for a while."""
-HEALED = 10.0
-"""The same after a partition or a restart: members have to find each other again."""
+TTL_SECONDS = 20.0
+"""The lifetime of an entry, which bounds its staleness during a partition."""
+CONNECTED_BOUND_SECONDS = 5.0
+"""The staleness bound between members that have been connected for a while."""
+HEALED_BOUND_SECONDS = 10.0
+"""The staleness bound after a partition or a restart, when the members first have to reconnect."""
 KEYS = range(12)
 
 
 class Readers:
-    """Programs at all members that cache what they read from one source."""
+    """Simulates an application on each member that caches reads from a shared data source."""
 
     def __init__(self, sim, seed):
         self.sim, self.random = sim, Random(seed)
         self.caches = {}
-        self.changes = {key: [(-HEALED, None)] for key in KEYS}
-        """When each version of a key began, and at which member it was written."""
-        self.together = {}
-        """Since when two members can reach each other."""
+        self.changes = {key: [(-HEALED_BOUND_SECONDS, None)] for key in KEYS}
+        """For each key, the time and the writer of each version."""
+        self.connected_since = {}
+        """For each pair of members, the time since which they can reach each other."""
         self.wrote = {}
         self.hits = self.worst = 0
 
     def cache(self, name):
-        """The cache of the present process of a member."""
+        """Return the cache of the member's current process, and its invalidations."""
         peer = self.sim[name]._peer()
         if name not in self.caches or self.caches[name][0] is not peer:
             self.caches[name] = peer, CachedValues("test")
@@ -46,50 +46,54 @@ class Readers:
 
     def read(self, name, key):
         values, _ = self.cache(name)
-        kept = values.find(key)
-        if kept is not None:
+        entry = values.find(key)
+        if entry is not None:
             self.hits += 1
-            self.judge(name, key, kept.value)
+            self.check_staleness(name, key, entry.value)
             return
-        began, version = values.begin(name_of(key)), len(self.changes[key]) - 1
+        start, version = values.start_computing(invalidation_name(key)), len(self.changes[key]) - 1
 
         def keep(_):
             if self.sim[name].running and self.cache(name)[0] is values:
-                values.keep(key, name_of(key), version, began, LIFE)
+                values.store(key, invalidation_name(key), version, start, TTL_SECONDS)
 
         self.sim.at(self.sim.now + self.random.choice([0.001, 0.05, 1.0]), keep)
 
-    def judge(self, name, key, version):
-        """A reader was given this version."""
+    def check_staleness(self, name, key, version):
+        """Assert that the `version` that the member `name` has just read is not too stale."""
         now = self.sim.now
         for changed, writer in self.changes[key][version + 1 :]:
             stale = now - changed
             self.worst = max(self.worst, stale)
-            assert stale <= LIFE, f"{name} read {key} {stale} s after it was invalidated"
-            met = self.together.get(frozenset((name, writer)), 0)
-            bound = CONNECTED if changed >= met + HEALED else HEALED
+            assert stale <= TTL_SECONDS, f"{name} read {key} {stale} s after it was invalidated"
+            met = self.connected_since.get(frozenset((name, writer)), 0)
+            bound = (
+                CONNECTED_BOUND_SECONDS
+                if changed >= met + HEALED_BOUND_SECONDS
+                else HEALED_BOUND_SECONDS
+            )
             late = now - max(changed, met)
-            assert late <= bound, f"{name} was told by {writer} only after {late} s"
+            assert late <= bound, f"{name} was notified by {writer} only after {late} s"
 
     def write(self, name, key):
-        _, told = self.cache(name)
+        _, group = self.cache(name)
         self.changes[key].append((self.sim.now, name))
         self.wrote[name] = self.sim.now
         if self.random.random() < 0.1:
             for each in KEYS:
                 self.changes[each].append((self.sim.now, name))
-            told.clear()
+            group.clear()
         else:
-            told.invalidate(name_of(key))
+            group.invalidate(invalidation_name(key))
 
-    def parted(self, names, others, until):
-        """Members of these two groups do not reach each other until then."""
+    def disconnect(self, names, others, until):
+        """Record that `names` and `others` cannot reach each other before `until`."""
         for name in names:
             for other in others:
-                self.together[frozenset((name, other))] = until
+                self.connected_since[frozenset((name, other))] = until
 
-    def live(self, seconds):
-        """Let time pass, with reads everywhere and some writes."""
+    def run_workload(self, seconds):
+        """Run for `seconds` seconds, with reads at every member and occasional writes."""
         end = self.sim.now + seconds
         while self.sim.now < end:
             names = self.running()
@@ -101,66 +105,68 @@ class Readers:
             self.sim.run(0.1)
 
 
-def play(seed, loss=0.1, **skewed):
-    """One life of a cluster; the readers look at what they are given."""
+def run_scenario(seed, loss=0.1, **skewed):
+    """Run a cluster through partitions and restarts, checking the staleness of every read."""
     sim = Simulation(nodes=4, seed=seed, faults=Faults(loss=loss))
     sim.run_until(Simulation.converged, timeout=60)
     for name, hours in skewed.items():
         sim[name].skew(hours * 3600)
     readers = Readers(sim, seed)
     names = set(readers.running())
-    readers.live(10)
+    readers.run_workload(10)
     for length in (5, 40):
         some = set(readers.random.sample(sorted(names), 2))
-        readers.parted(some, names - some, until=float("inf"))
+        readers.disconnect(some, names - some, until=float("inf"))
         sim.partition(some, names - some)
-        readers.live(length)
+        readers.run_workload(length)
         sim.heal()
-        readers.parted(some, names - some, until=sim.now)
-        readers.live(10)
-        sim.run(2)  # what the next one has written has reached another member
+        readers.disconnect(some, names - some, until=sim.now)
+        readers.run_workload(10)
+        # Let the writes of the member that is about to crash reach another member.
+        sim.run(2)
         name = readers.random.choice(sorted(names))
         sim[name].crash()
-        readers.live(5)
+        readers.run_workload(5)
         sim[name].restart()
-        readers.parted({name}, names, until=sim.now)
-        readers.live(20)
+        readers.disconnect({name}, names, until=sim.now)
+        readers.run_workload(20)
     assert readers.hits > 3000
     return readers
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_values_are_out_of_date_for_no_longer_than_promised(seed):
-    assert play(seed).worst > HEALED  # there were partitions that mattered
+def test_staleness_stays_within_the_documented_bounds(seed):
+    # Check that the partitions really did cause stale reads.
+    assert run_scenario(seed).worst > HEALED_BOUND_SECONDS
 
 
-def test_clocks_that_differ_by_less_than_an_hour_do_not_matter():
-    play(0, n1=-0.45, n2=0.45)
+def test_clock_skew_below_an_hour_does_not_affect_staleness():
+    run_scenario(0, n1=-0.45, n2=0.45)
 
 
-def tells_nobody(patch):
+def never_notifies(patch):
     patch.setattr(Invalidations, "_tell", lambda self, key: None)
 
 
-def keeps_what_began_before(patch):
+def ignores_concurrent_invalidations(patch):
     patch.setattr(Invalidations, "seen", lambda self, key: NONE)
 
 
-def ends_at_once(patch):
+def expires_invalidations_early(patch):
     patch.setattr(invalidations, "LIFE_MAX", 0.1)
 
 
-def lives_from_its_end(patch):
-    """The life of a value begins when it is kept, and not when it was begun."""
-    keep = CachedValues.keep
+def counts_ttl_from_insertion(patch):
+    """Count the TTL from the insertion of a value, instead of from the start of its computation."""
+    keep = CachedValues.store
 
-    def later(self, key, name, value, began, life):
-        return keep(self, key, name, value, began._replace(time=self.now()), life)
+    def later(self, key, name, value, start, life):
+        return keep(self, key, name, value, start._replace(time=self.now()), life)
 
-    patch.setattr(CachedValues, "keep", later)
+    patch.setattr(CachedValues, "store", later)
 
 
-def clears_only_here(patch):
+def clears_only_locally(patch):
     patch.setattr(Invalidations, "clear", lambda self: self._changed(None))
 
 
@@ -168,20 +174,20 @@ def clears_only_here(patch):
     "mutant",
     few(
         [
-            tells_nobody,
-            keeps_what_began_before,
-            ends_at_once,
-            lives_from_its_end,
-            clears_only_here,
+            never_notifies,
+            ignores_concurrent_invalidations,
+            expires_invalidations_early,
+            counts_ttl_from_insertion,
+            clears_only_locally,
         ]
     ),
 )
-def test_a_mutant_is_caught(mutant, monkeypatch):
+def test_scenario_catches_planted_bug(mutant, monkeypatch):
     mutant(monkeypatch)
-    with pytest.raises(AssertionError, match=r"after it was invalidated|was told by"):
-        play_until_caught()
+    with pytest.raises(AssertionError, match=r"after it was invalidated|was notified by"):
+        run_seeds()
 
 
-def play_until_caught(seeds=6):
+def run_seeds(seeds=6):
     for seed in range(seeds):
-        play(seed)
+        run_scenario(seed)

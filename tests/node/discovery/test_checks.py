@@ -1,12 +1,11 @@
-"""The checks of one node: when a run changes a state, and when it does not."""
+"""Scheduling of a node's health checks: thresholds, deregistration and TTLs across restarts."""
 
 import pytest
 import trio
 
 from coterie import Node
 from coterie.node import service_definitions as definitions
-from coterie.node.discovery import check_runners as probes
-from coterie.node.discovery import checks
+from coterie.node.discovery import check_runners, checks
 from coterie.node.system import Machine
 from tests.node.test_node import config, until
 
@@ -15,32 +14,32 @@ RESULTS = {"p": "passing", "w": "warning", "c": "critical"}
 
 @pytest.fixture
 def results(monkeypatch):
-    """What the checks find, a letter for each run; the last one stays."""
+    """Script the results of each target, with a letter per run. The last result repeats forever."""
     runs = {}
 
-    async def probe(check, _):
+    async def run_check(check, _):
         await trio.lowlevel.checkpoint()
         if check.target == "hangs:1":
             await trio.sleep_forever()
         left = runs[check.target]
         return RESULTS[left.pop(0) if len(left) > 1 else left[0]], f"{len(left)} left"
 
-    monkeypatch.setattr(probes, "probe", probe)
+    monkeypatch.setattr(check_runners, "run_check", run_check)
     monkeypatch.setattr(checks, "FIRST_WITHIN", 0.0)
-    monkeypatch.setattr(definitions, "INTERVAL_MIN", 0.0)
+    monkeypatch.setattr(definitions, "MIN_INTERVAL_SECONDS", 0.0)
     return runs
 
 
 @pytest.fixture
-def noted(monkeypatch):
-    """The states that checks get, without repetitions: a reader may miss some."""
-    states, honest = ["critical"], checks.Checks._note
+def transitions(monkeypatch):
+    """Record every change of status. A subscription would not do, because it can skip changes."""
+    states, original = ["critical"], checks.Checks._update_status
 
-    def note(self, running, status, output):
+    def record(self, running, status, output):
         states.extend([status] if states[-1] != status else [])
-        honest(self, running, status, output)
+        original(self, running, status, output)
 
-    monkeypatch.setattr(checks.Checks, "_note", note)
+    monkeypatch.setattr(checks.Checks, "_update_status", record)
     return states
 
 
@@ -57,15 +56,15 @@ def noted(monkeypatch):
         ("pcppwcp", {"success_before_passing": 2}, ["critical", "passing", "warning", "critical"]),
     ],
 )
-async def test_thresholds_hold_against_flapping(results, noted, runs, options, states):
+async def test_thresholds_suppress_flapping(results, transitions, runs, options, states):
     results["a:1"] = list(runs)
     async with Node(config("a")) as a:
         a.services.register("web", check={"tcp": "a:1", "interval": "10ms", **options})
-        await until(lambda: len(noted) >= len(states))
-        assert noted[: len(states)] == states
+        await until(lambda: len(transitions) >= len(states))
+        assert transitions[: len(states)] == states
 
 
-async def test_a_check_that_hangs_holds_up_no_other(results):
+async def test_hanging_check_does_not_delay_other_checks(results):
     results["a:1"] = ["p"]
     async with Node(config("a")) as a:
         for number in range(100):
@@ -74,8 +73,8 @@ async def test_a_check_that_hangs_holds_up_no_other(results):
         await until(lambda: a.services.healthy("web"))
 
 
-async def test_an_instance_that_stays_critical_is_deregistered(results, monkeypatch, caplog):
-    monkeypatch.setattr(definitions, "DEREGISTER_MIN", 0.0)
+async def test_instance_that_stays_critical_is_deregistered(results, monkeypatch, caplog):
+    monkeypatch.setattr(definitions, "MIN_DEREGISTER_SECONDS", 0.0)
     results["a:1"] = ["c"]
     async with Node(config("a")) as a:
         gone = {"deregister_critical_service_after": "50ms"}
@@ -88,27 +87,28 @@ async def test_an_instance_that_stays_critical_is_deregistered(results, monkeypa
     assert "'web' is deregistered" in caplog.text
 
 
-async def test_time_in_which_nobody_looked_does_not_count_as_critical(results, monkeypatch):
+async def test_suspended_time_does_not_count_toward_deregistration(results, monkeypatch):
     results["a:1"] = ["c"]
     async with Node(config("a")) as a:
         now = [a._runtime.system.uptime()]
         monkeypatch.setattr(a._runtime.checks, "_uptime", lambda: now[0])
         gone = {"deregister_critical_service_after": "1m"}
         a.services.register("web", check={"tcp": "a:1", "interval": "10s", "timeout": "1s", **gone})
-        (running,) = a._runtime.checks._running.values()
-        for _ in range(5):  # the machine sleeps for an hour each time
-            a._runtime.checks._note(running, "critical", "refused")
+        (running,) = a._runtime.checks._checks.values()
+        # The host is suspended for an hour in each iteration.
+        for _ in range(5):
+            a._runtime.checks._update_status(running, "critical", "refused")
             now[0] += 3600
         assert running.critical_for == 44
         assert a.services.own()
         for _ in range(2):
-            a._runtime.checks._note(running, "critical", "refused")
+            a._runtime.checks._update_status(running, "critical", "refused")
             now[0] += 10
         assert not a.services.own()
 
 
 class Restarts:
-    """One member that restarts with its disk, and a time that a test moves."""
+    """A member that restarts with the same disk, and whose clocks the test controls."""
 
     def __init__(self, monkeypatch, path):
         self.uptime = self.ahead = 0.0
@@ -123,12 +123,12 @@ class Restarts:
         return Node(self._config)
 
     def status(self, a):
-        a._runtime.checks._miss_reports()
+        a._runtime.checks._expire_ttl_checks()
         ((check,),) = a.services.machine_checks().values()
         return check.status
 
 
-async def test_the_age_of_a_report_outlasts_restarts(monkeypatch, tmp_path):
+async def test_report_age_survives_restarts(monkeypatch, tmp_path):
     time = Restarts(monkeypatch, tmp_path)
     async with time.node() as a:
         a.services.add_check(None, {"ttl": "25h", "id": "backup"})
@@ -145,7 +145,7 @@ async def test_the_age_of_a_report_outlasts_restarts(monkeypatch, tmp_path):
         assert time.status(a) == "passing"
 
 
-async def test_no_step_of_a_clock_renews_a_check(monkeypatch, tmp_path):
+async def test_wall_clock_jump_does_not_renew_a_ttl_check(monkeypatch, tmp_path):
     time = Restarts(monkeypatch, tmp_path)
     async with time.node() as a:
         a.services.add_check(None, {"ttl": "25h", "id": "backup"})
@@ -158,7 +158,8 @@ async def test_no_step_of_a_clock_renews_a_check(monkeypatch, tmp_path):
         time.ahead = 0
         a.services.report("backup", "passing")
     time.uptime += 26 * 3600
-    time.ahead = -(10**9)  # the machine has no clock of its own
+    # The host has no real-time clock, so it boots with a time far in the past.
+    time.ahead = -(10**9)
     monkeypatch.setattr(Machine, "boot", lambda _: "another")
     async with time.node() as a:
         assert time.status(a) == "passing"
@@ -166,20 +167,20 @@ async def test_no_step_of_a_clock_renews_a_check(monkeypatch, tmp_path):
         assert time.status(a) == "critical"
 
 
-async def test_a_check_that_is_registered_again_keeps_the_age_of_its_report(monkeypatch, tmp_path):
+async def test_reregistered_check_keeps_its_report_age(monkeypatch, tmp_path):
     time = Restarts(monkeypatch, tmp_path)
     for at in (0, 6, 6, 6):
         time.uptime += at * 3600
         async with time.node() as a:
             a.services.register("job", check={"ttl": "16h", "id": "done"})
-            a._runtime.checks._miss_reports()
+            a._runtime.checks._expire_ttl_checks()
             if not at:
                 a.services.report("done", "passing")
             status = "critical" if time.uptime > 16 * 3600 else "passing"
             assert a.services.one("job").status == status
 
 
-async def test_a_clock_that_is_wrong_at_the_start_takes_no_service_away(monkeypatch, tmp_path):
+async def test_ttl_check_recovers_when_a_wrong_clock_is_corrected(monkeypatch, tmp_path):
     time = Restarts(monkeypatch, tmp_path)
     boots = ["first"]
     monkeypatch.setattr(Machine, "boot", lambda _: boots[-1])
@@ -188,7 +189,8 @@ async def test_a_clock_that_is_wrong_at_the_start_takes_no_service_away(monkeypa
         a.services.report("backup", "passing", "done")
     time.ahead = 7200
     async with time.node() as a:
-        assert time.status(a) == "passing"  # the uptime tells
+        # Within the same boot, the uptime determines the age.
+        assert time.status(a) == "passing"
     boots.append("second")
     time.ahead = 14400
     async with time.node() as a:
@@ -199,7 +201,7 @@ async def test_a_clock_that_is_wrong_at_the_start_takes_no_service_away(monkeypa
         assert time.status(a) == "critical"
 
 
-async def test_what_a_program_reports_is_shown_without_logins():
+async def test_reported_output_has_url_credentials_redacted():
     async with Node(config("a")) as a:
         a.services.register("web", check={"ttl": "1h"})
         a.services.report("service:web", "warning", "https://ann:hunter2@db.test/x is slow")

@@ -1,4 +1,4 @@
-"""`node.services`: registrations, and what other members find."""
+"""`node.services`: registration, and lookup from other members."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ from tests.node.test_node import config, until
 
 
 async def until_seen(node, name, *, status):
-    """The instances of a service, as soon as they have this status."""
+    """Wait until all instances of the service `name` have `status`, and return them."""
     instances, changes = [], node.services.watch(name)
     with trio.fail_after(10):
         while {instance.status for instance in instances} != {status}:
@@ -22,10 +22,10 @@ async def until_seen(node, name, *, status):
     return instances
 
 
-async def test_a_service_is_found_at_another_member_with_all_that_was_said_of_it():
+async def test_registered_service_is_visible_at_another_member():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
         await until(lambda: a.converged() and b.converged())
-        made = a.services.register(
+        registered = a.services.register(
             "web",
             id="web/1:a",
             port=80,
@@ -34,7 +34,7 @@ async def test_a_service_is_found_at_another_member_with_all_that_was_said_of_it
             meta={"k": ""},
             weight=3,
         )
-        assert a.services.instances("web") == a.services.own() == [made]
+        assert a.services.instances("web") == a.services.own() == [registered]
         (found,) = await until_seen(b, "web", status="passing")
         assert (found.id, found.name, found.member.name) == ("web/1:a", "web", "a")
         assert (found.address, found.port, found.weight) == ("::1", 80, 3)
@@ -58,7 +58,7 @@ async def test_a_service_is_found_at_another_member_with_all_that_was_said_of_it
         await until(lambda: b.services.names() == {})
 
 
-async def test_a_service_is_one_in_any_letter_case():
+async def test_service_names_are_case_insensitive():
     async with Node(config("a")) as a:
         changes = a.services.watch("WEB")
         assert await anext(changes) == []
@@ -69,11 +69,13 @@ async def test_a_service_is_one_in_any_letter_case():
                 pass
         assert [(each.name, each.port) for each in found] == [("web", 81), ("Web", 82)]
         assert a.services.instances("web") == a.services.instances("Web") == found
-        assert a.services.instances() == found  # each once
+        # Each instance is listed only once.
+        assert a.services.instances() == found
         assert a.services.names() == {"Web": ("x", "y")}
         assert len(a.services.healthy("wEB")) == 2
         assert a.pick("WEB") is not None
-        a.services.register("web", id="2", port=82)  # spelled as the other one now
+        # Both instances now use the same spelling.
+        a.services.register("web", id="2", port=82)
         assert a.services.names() == {"web": ("y",)}
         a.services.deregister("1")
         a.services.deregister("2")
@@ -81,12 +83,13 @@ async def test_a_service_is_one_in_any_letter_case():
         assert a.services.instances("web") == []
 
 
-async def test_workers_of_one_server_are_one_instance_while_one_of_them_is_healthy():
+async def test_workers_of_a_server_merge_into_the_healthiest_instance():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
         await until(lambda: a.converged() and b.converged())
         for node in (a, b):
             node.services.register("web", port=80, check={"ttl": "1m"})
-            node.services.register("batch")  # without a port, each is one of its own
+            # Instances without a port are never merged.
+            node.services.register("batch")
         await until(lambda: len(a.services.instances("batch")) == 2)
         b.services.report("service:web", "passing")
         (found,) = await until_seen(a, "web", status="passing")
@@ -97,7 +100,7 @@ async def test_workers_of_one_server_are_one_instance_while_one_of_them_is_healt
         assert found.member.name == "a"
 
 
-async def test_reports_change_the_state_of_a_check_until_they_stop():
+async def test_ttl_check_follows_reports_and_expires_without_them():
     async with Node(config("a")) as a:
         a.services.register("web", check={"ttl": "300ms", "status": "passing"})
         assert a.services.own()[0].status == "passing"
@@ -111,12 +114,12 @@ async def test_reports_change_the_state_of_a_check_until_they_stop():
         assert a.services.own()[0].status == "critical"
         a.services.remove_check("service:web:1")
         assert a.services.own()[0].status == "warning"
-        for wrong in ("service:web:1", "nothing"):
+        for invalid in ("service:web:1", "nothing"):
             with pytest.raises(KeyError, match="no check"):
-                a.services.report(wrong, "passing")
+                a.services.report(invalid, "passing")
 
 
-async def test_a_name_that_programs_cannot_ask_dns_for_is_told(caplog):
+async def test_service_name_that_is_invalid_in_dns_is_logged(caplog):
     caplog.set_level("INFO", "coterie")
     async with Node(config("a")) as a:
         for name in (
@@ -130,11 +133,11 @@ async def test_a_name_that_programs_cannot_ask_dns_for_is_told(caplog):
             "x" * 64,
         ):
             a.services.register(name)
-    told = [record.args[0] for record in caplog.records if "DNS" in record.getMessage()]
-    assert told == ["a b", "-a-", "\xfc", "a..b", "x" * 64]
+    logged = [record.args[0] for record in caplog.records if "DNS" in record.getMessage()]
+    assert logged == ["a b", "-a-", "\xfc", "a..b", "x" * 64]
 
 
-async def test_what_a_program_reports_is_shown_unless_it_is_too_much():
+async def test_output_updates_are_rate_limited_unless_the_status_changes():
     async with Node(config("a")) as a:
         a.services.register("web", check={"ttl": "1h", "status": "passing"})
 
@@ -149,32 +152,32 @@ async def test_what_a_program_reports_is_shown_unless_it_is_too_much():
 
 
 @pytest.mark.parametrize(
-    ("wrong", "why"),
+    ("invalid", "why"),
     [
         ({"name": ""}, "empty"),
         ({"name": "a\nb"}, "control"),
         ({"name": "x" * 256}, "255 bytes"),
         ({"port": 65536}, "to 65535"),
         ({"port": "80"}, "number"),
-        ({"address": "http://10.0.0.1"}, "no address"),
+        ({"address": "http://10.0.0.1"}, "invalid service address"),
         ({"address": "10.0.0.1:80"}, "as `port`"),
-        ({"tags": "v1"}, "list of texts"),
+        ({"tags": "v1"}, "list of strings"),
         ({"tags": ["x" * 4000] * 2 + [str(n) + "x" * 4000 for n in range(4)]}, "characters"),
-        ({"meta": {"a": 1}}, "text"),
+        ({"meta": {"a": 1}}, "string"),
         ({"weight": 0}, "weight"),
         ({"check": "http://x"}, "table"),
     ],
 )
-async def test_what_cannot_be_registered_is_refused_and_changes_nothing(wrong, why):
+async def test_invalid_registration_is_rejected_and_changes_nothing(invalid, why):
     async with Node(config("a")) as a:
         with pytest.raises((ValueError, TypeError), match=why):
-            a.services.register(**{"name": "web"} | wrong)
+            a.services.register(**{"name": "web"} | invalid)
         assert a.services.own() == []
 
 
-async def test_a_program_can_register_only_so_many(monkeypatch):
-    monkeypatch.setattr(definitions, "INSTANCES_MAX", 3)
-    monkeypatch.setattr(registry, "CHECKS_MAX", 2)
+async def test_instances_and_checks_per_member_are_limited(monkeypatch):
+    monkeypatch.setattr(definitions, "MAX_INSTANCES", 3)
+    monkeypatch.setattr(registry, "MAX_CHECKS_PER_MEMBER", 2)
     async with Node(config("a")) as a:
         for number in range(3):
             a.services.register(f"web-{number}")
@@ -184,7 +187,7 @@ async def test_a_program_can_register_only_so_many(monkeypatch):
         a.services.register("web-0", check=[{"ttl": "1m"}, {"ttl": "2m"}])
         with pytest.raises(OverLimit, match="2 checks"):
             a.services.register("web-1", check={"ttl": "1m"})
-        with pytest.raises(OverLimit, match="room"):
+        with pytest.raises(OverLimit, match="limit is reached"):
             a.services.add_check("web-1", {"ttl": "1m"})
 
 
@@ -198,12 +201,14 @@ async def test_services_survive_a_restart_with_a_data_directory(tmp_path):
     async with Node(config("a", data_dir=tmp_path)) as a:
         run, web = a.services.own()
         assert (web.port, web.status, web.checks[0].output) == (80, "passing", "well")
-        a.services.report("service:web", "warning")  # the check is there
-        a.services.report("service:run", "passing")  # for a while, until the command is set again
+        # The check has been restored.
+        a.services.report("service:web", "warning")
+        # A command check accepts reports until it is registered again.
+        a.services.report("service:run", "passing")
         assert run.checks[0].kind == "command"
 
 
-async def test_a_command_that_another_member_wrote_is_never_run(tmp_path):
+async def test_command_planted_in_a_record_is_never_run(tmp_path):
     async with Node(config("a", data_dir=tmp_path)) as a:
         a.services.register("web", check={"ttl": "1h"})
         record = a._runtime.peer.services.get("web")
@@ -215,7 +220,7 @@ async def test_a_command_that_another_member_wrote_is_never_run(tmp_path):
         await until(lambda: a.services.healthy("web"))
 
 
-def test_an_asyncio_program_follows_a_service_that_threads_register():
+def test_asyncio_watch_sees_services_registered_from_threads():
     async def follow(api, other):
         seen = []
         async for instances in api.services.watch("web"):

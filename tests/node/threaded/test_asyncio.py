@@ -1,4 +1,4 @@
-"""`AsyncioNode`: a member for programs that run asyncio."""
+"""`AsyncioNode`: a cluster member for asyncio applications."""
 
 import asyncio
 import gc
@@ -25,11 +25,11 @@ from tests.node.waiting import until
 
 
 def run(main):
-    """Run a test under asyncio: the other tests run under trio."""
+    """Run `main` under asyncio. Async test functions would run under trio."""
     return asyncio.run(asyncio.wait_for(main(), 60))
 
 
-def test_data_watches_and_messages():
+def test_data_watches_and_messages_work_under_asyncio():
     async def main():
         async with AsyncioNode(config("a")) as a, AsyncioNode(config("b", a)) as b:
             await a.sync(acks=2, timeout=20)
@@ -45,12 +45,12 @@ def test_data_watches_and_messages():
             b.answer("visits", slowly)
             a.answer("visits", lambda _: asyncio.get_running_loop() is not None)
             answers = await a.query("visits", timeout=20)
-            said = {answer.responder: answer.payload async for answer in answers}
-            assert said == {"a": True, "b": ["a", 1]}
+            responses = {answer.responder: answer.payload async for answer in answers}
+            assert responses == {"a": True, "b": ["a", 1]}
             assert answers.silent == ()
-            heard = b.broadcasts()
+            broadcasts = b.broadcasts()
             await a.broadcast("deploy", 7)
-            assert (await anext(heard)).payload == 7
+            assert (await anext(broadcasts)).payload == 7
             assert (await a.reachability())["silent"] == []
             with pytest.raises(SyncTimeout):
                 await a.sync(acks=3, timeout=0.01)
@@ -62,7 +62,7 @@ def test_data_watches_and_messages():
     run(main)
 
 
-def test_a_cancelled_call_is_given_up_and_the_node_goes_on():
+def test_cancelled_call_is_abandoned_and_the_node_keeps_running():
     async def main():
         async with AsyncioNode(config("a")) as a:
             for _ in range(3):
@@ -77,7 +77,7 @@ def test_a_cancelled_call_is_given_up_and_the_node_goes_on():
     run(main)
 
 
-def test_a_blocked_loop_is_not_suspected():
+def test_blocked_event_loop_is_not_suspected():
     async def main():
         with BlockingNode(config("other")) as other:
             suspicions = []
@@ -88,20 +88,20 @@ def test_a_blocked_loop_is_not_suspected():
             thread.start()
             async with AsyncioNode(config("a", other)) as a:
                 await a.sync(acks=2, timeout=20)
-                time.sleep(3)  # noqa: ASYNC251  # that is the case: "local" suspects after 0.5 s
+                time.sleep(3)  # noqa: ASYNC251  # the "local" profile suspects after 0.5 s
         thread.join(20)
         assert suspicions == []
 
     run(main)
 
 
-def test_the_end_and_what_comes_after():
+def test_calls_fail_before_start_and_after_close():
     async def main():
         a = AsyncioNode(config("a"))
         with pytest.raises(NodeClosed, match="AsyncioNode"):
             a.members()
         await a.start()
-        with pytest.raises(NodeError, match="runs already"):
+        with pytest.raises(NodeError, match="already running"):
             await a.start()
         await a.close()
         await a.close()
@@ -111,7 +111,7 @@ def test_the_end_and_what_comes_after():
     run(main)
 
 
-def test_a_disk_error_can_be_caught(tmp_path):
+def test_disk_error_can_be_caught(tmp_path):
     async def main():
         async with AsyncioNode(config("a", data_dir=tmp_path / "a")) as node:
             shutil.rmtree(tmp_path / "a")
@@ -123,7 +123,7 @@ def test_a_disk_error_can_be_caught(tmp_path):
         run(main)
 
 
-def test_a_cancelled_start_leaves_nothing(caplog):
+def test_cancelled_start_cleans_up(caplog):
     async def main():
         a = AsyncioNode(config("a"))
         task = asyncio.create_task(a.start())
@@ -140,7 +140,7 @@ def test_a_cancelled_start_leaves_nothing(caplog):
     assert "never retrieved" not in caplog.text
 
 
-def test_a_loop_that_is_closed_under_the_node():
+def test_node_survives_its_event_loop_being_closed():
     a = AsyncioNode(config("a"))
     loop = asyncio.new_event_loop()
     loop.run_until_complete(a.start())
@@ -155,7 +155,7 @@ def test_a_loop_that_is_closed_under_the_node():
     asyncio.run(a.close())
 
 
-def test_the_wrong_world_is_named():
+def test_wrong_node_class_error_names_the_right_class():
     with pytest.raises(NodeError, match="BlockingNode"), AsyncioNode(config("a")):
         pass
     with pytest.raises(NodeError, match="a Node under trio"):

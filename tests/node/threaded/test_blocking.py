@@ -1,4 +1,4 @@
-"""`BlockingNode`: a member for programs without an event loop."""
+"""`BlockingNode`: a cluster member for applications without an event loop."""
 
 import gc
 import io
@@ -68,7 +68,7 @@ def test_writes_reach_the_other_member(a, b):
     until(lambda: a.digest() == b.digest())
 
 
-def test_no_change_of_several_threads_is_lost(a, b):
+def test_concurrent_writes_from_threads_are_not_lost(a, b):
     def work(node):
         visits = node.counter("visits")
         for number in range(500):
@@ -90,7 +90,7 @@ def test_no_change_of_several_threads_is_lost(a, b):
         assert node.set("numbers").value == set(range(500))
 
 
-def test_a_map_can_be_read_while_others_delete_from_it(a):
+def test_map_can_be_iterated_during_concurrent_deletes(a):
     entries = a.map("entries")
     stop = threading.Event()
 
@@ -112,7 +112,7 @@ def test_a_map_can_be_read_while_others_delete_from_it(a):
         thread.join()
 
 
-def test_values_are_those_of_crdt(a):
+def test_values_are_instances_of_the_crdt_types(a):
     visits = a.counter("visits")
     assert isinstance(visits, PNCounter)
     visits.increment(3)
@@ -131,7 +131,7 @@ def test_values_are_those_of_crdt(a):
         ORSet("s").merge(visits)
 
 
-def test_a_name_can_get_another_type_when_nothing_of_the_first_is_left(a):
+def test_empty_name_can_change_type(a):
     a.set("name").add(1)
     a.set("name").remove(1)
     a.counter("name").increment()
@@ -139,7 +139,7 @@ def test_a_name_can_get_another_type_when_nothing_of_the_first_is_left(a):
         a.set("name")
 
 
-def test_a_watch_gives_a_snapshot_and_then_changes(a):
+def test_watch_gives_a_snapshot_and_then_changes(a):
     watch = a.watch("visits")
     assert watch.get(timeout=20) == Snapshot({})
     with pytest.raises(TimeoutError):
@@ -152,9 +152,9 @@ def test_a_watch_gives_a_snapshot_and_then_changes(a):
 
 def test_iterations_end_when_the_node_leaves():
     with BlockingNode(config("a")) as a:
-        events, watch, said = a.events(), a.watch(), []
+        events, watch, received = a.events(), a.watch(), []
         next(watch)
-        thread = threading.Thread(target=lambda: said.extend(events))
+        thread = threading.Thread(target=lambda: received.extend(events))
         thread.start()
     thread.join(20)
     assert not thread.is_alive()
@@ -173,10 +173,10 @@ def test_events_before_the_start_are_not_missed(a):
         assert joined.member.name == "a"
 
 
-def test_messages(a, b):
-    heard = b.broadcasts("deploy")
+def test_broadcasts_and_queries_reach_the_other_member(a, b):
+    broadcasts = b.broadcasts("deploy")
     a.broadcast("deploy", {"version": 7})
-    assert heard.get(timeout=20).payload == {"version": 7}
+    assert broadcasts.get(timeout=20).payload == {"version": 7}
     b.answer("load", lambda question: [question.asker, b.counter("load").value])
     answers = a.query("load", where=["b"], timeout=20)
     assert [answer.payload for answer in answers] == [["a", 0]]
@@ -186,14 +186,14 @@ def test_messages(a, b):
     b.answer("load", None)
 
 
-def test_an_answer_that_exits_fails_alone(a, b):
+def test_sys_exit_in_a_handler_fails_only_that_query(a, b):
     b.answer("load", lambda _: sys.exit())
     assert list(a.query("load", where=["b"], timeout=20)) == []
     b.answer("load", lambda _: 1)
     assert [answer.payload for answer in a.query("load", where=["b"], timeout=20)] == [1]
 
 
-def test_an_answer_that_takes_for_ever_costs_the_node_nothing(a, b):
+def test_blocked_handler_does_not_block_the_node(a, b):
     hold = threading.Event()
     b.answer("slow", lambda _: hold.wait(60))
     answers = a.query("slow", where=["b"], timeout=0.3)
@@ -202,7 +202,7 @@ def test_an_answer_that_takes_for_ever_costs_the_node_nothing(a, b):
     hold.set()
 
 
-def test_tags_change_as_a_whole_in_any_thread(a, b):
+def test_tag_updates_are_atomic_across_threads(a, b):
     threads = [
         threading.Thread(target=a.tags.update, kwargs={f"tag-{number}": "x"})
         for number in range(16)
@@ -218,18 +218,18 @@ def test_tags_change_as_a_whole_in_any_thread(a, b):
     until(lambda: [len(member.tags) for member in b.members() if member.name == "a"] == [15])
 
 
-def test_calls_that_wait_end_in_time(a):
+def test_waiting_calls_time_out_or_fail_promptly(a):
     before = time.monotonic()
     with pytest.raises(SyncTimeout):
         a.sync(acks=2, timeout=0.05)
-    with pytest.raises(ValueError, match="acks is"):
+    with pytest.raises(ValueError, match="acks must be"):
         a.sync(acks=0, timeout=1)
     with pytest.raises(OSError, match=r"two\.\.dots"):
         a.join(["two..dots"])
     assert time.monotonic() - before < 20
 
 
-def test_before_the_start_and_after_the_end():
+def test_calls_fail_before_start_and_after_close():
     node = BlockingNode(config("a"))
     for call in (node.members, lambda: node.counter("x"), node.leave, lambda: node.tags["x"]):
         with pytest.raises(NodeClosed, match="not started; try: with BlockingNode"):
@@ -238,7 +238,7 @@ def test_before_the_start_and_after_the_end():
     with node:
         visits = node.counter("visits")
         visits.increment()
-        with pytest.raises(NodeError, match="runs already"):
+        with pytest.raises(NodeError, match="already running"):
             node.start()
     assert visits.value == 1
     assert node.phase == "left"
@@ -255,10 +255,10 @@ def test_before_the_start_and_after_the_end():
         visits.increment()
     with node:
         visits.increment()
-        assert node.counter("visits").value == 1, "a new start has none of the old data"
+        assert node.counter("visits").value == 1, "a restart without a disk starts empty"
 
 
-def test_a_start_that_fails_says_why_and_leaves_nothing():
+def test_failed_start_reports_the_cause_and_can_be_retried():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
         node = BlockingNode(config("a", bind=f"127.0.0.1:{taken.getsockname()[1]}"))
@@ -268,18 +268,18 @@ def test_a_start_that_fails_says_why_and_leaves_nothing():
         assert node.phase == "running"
 
 
-async def test_the_wrong_kind_of_block_is_named():
+async def test_async_with_error_names_the_right_class():
     with pytest.raises(NodeError, match="AsyncioNode"):
         async with BlockingNode(config("a")):
             pass
 
 
-def test_an_error_in_the_block_passes():
+def test_exception_in_the_block_propagates():
     with pytest.raises(ZeroDivisionError), BlockingNode(config("a")):
         raise ZeroDivisionError
 
 
-def test_a_disk_error_can_be_caught(tmp_path):
+def test_disk_error_can_be_caught(tmp_path):
     def work():
         with BlockingNode(config("a", data_dir=tmp_path / "a")) as node:
             shutil.rmtree(tmp_path / "a")
@@ -291,7 +291,7 @@ def test_a_disk_error_can_be_caught(tmp_path):
         work()
 
 
-def test_a_disk_error_is_told_at_the_end_of_a_block_that_did_not_notice(tmp_path):
+def test_unnoticed_disk_error_is_raised_at_the_end_of_the_block(tmp_path):
     def work():
         with BlockingNode(config("a", data_dir=tmp_path / "a")) as node:
             shutil.rmtree(tmp_path / "a")
@@ -302,8 +302,10 @@ def test_a_disk_error_is_told_at_the_end_of_a_block_that_did_not_notice(tmp_path
         work()
 
 
-def test_a_signal_handler_may_read_and_write(a):
-    """Python runs it between two steps of the main thread, also within a call of the node."""
+def test_signal_handler_can_read_and_write(a):
+    """Python can run the handler anywhere in the main thread, including inside a call to the
+    node.
+    """
     handled = []
 
     def handle(*_):
@@ -312,7 +314,7 @@ def test_a_signal_handler_may_read_and_write(a):
         try:
             a.tags.update(x="y")
         except NodeError as error:
-            assert "a call within a call" in str(error)  # noqa: PT017  # it may also work
+            assert "a call within a call" in str(error)  # noqa: PT017  # the call may also succeed
         signal.setitimer(signal.ITIMER_REAL, 0.001)
 
     before = signal.signal(signal.SIGALRM, handle)
@@ -327,8 +329,10 @@ def test_a_signal_handler_may_read_and_write(a):
     assert a.counter("signals").value == len(handled) > 0
 
 
-def test_calls_that_wait_are_refused_within_a_call(a):
-    """As a signal handler makes them: the node's thread waits for the call that it interrupted."""
+def test_waiting_calls_are_rejected_inside_another_call(a):
+    """A signal handler could otherwise deadlock: the node's thread waits for the interrupted
+    call.
+    """
     watch = a.watch()
     next(watch)
     with a._door.held():
@@ -338,11 +342,11 @@ def test_calls_that_wait_are_refused_within_a_call(a):
     a.counter("visits").increment()
 
 
-def test_of_several_threads_that_start_a_node_one_does():
-    node, together, errors = BlockingNode(config("once")), threading.Barrier(8), []
+def test_only_the_first_concurrent_start_succeeds():
+    node, barrier, errors = BlockingNode(config("once")), threading.Barrier(8), []
 
     def start():
-        together.wait()
+        barrier.wait()
         try:
             node.start()
         except NodeError as error:
@@ -354,15 +358,16 @@ def test_of_several_threads_that_start_a_node_one_does():
     for thread in threads:
         thread.join()
     assert len(errors) == 7
-    assert all("runs already" in error for error in errors)
+    assert all("already running" in error for error in errors)
     node.counter("visits").increment()
     node.close()
 
 
-def test_a_finaliser_may_write(a):
+def test_finalizer_can_write(a):
     class Session:
         def __init__(self):
-            self.itself = self  # so that the collector frees it, at any time and in any thread
+            # The cycle makes the garbage collector free this object, at any time and in any thread.
+            self.itself = self
 
         def __del__(self):
             a.counter("closed").increment()
@@ -374,10 +379,11 @@ def test_a_finaliser_may_write(a):
     assert a.counter("closed").value == 2000
 
 
-def test_an_interrupt_leaves_whole_writes(a, b):
-    """As Ctrl-C in a plain script: `KeyboardInterrupt` comes between any two steps."""
+def test_keyboard_interrupt_leaves_writes_atomic(a, b):
+    """In a plain script, Ctrl-C can raise `KeyboardInterrupt` between any two bytecodes."""
     done, interrupts = 0, 0
-    gc.disable()  # an interrupt in one of the callbacks that pytest's plugins have there is lost
+    # An interrupt inside a garbage collection callback of a pytest plugin would be lost.
+    gc.disable()
     before = signal.signal(signal.SIGALRM, signal.default_int_handler)
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.0007, 0.0007)
@@ -398,24 +404,24 @@ def test_an_interrupt_leaves_whole_writes(a, b):
     assert b.counter("visits").value == a.counter("visits").value
 
 
-def test_a_value_may_be_logged_while_the_node_logs():
-    """A handler is locked while it reads the value, and so the node must not wait for it."""
-    logger, shown = logging.getLogger(), io.StringIO()
-    handler = logging.StreamHandler(shown)
+def test_logging_a_value_does_not_deadlock_with_the_nodes_logging():
+    """A log handler holds its lock while it formats the value, so the node must not wait for it."""
+    logger, output = logging.getLogger(), io.StringIO()
+    handler = logging.StreamHandler(output)
     logger.addHandler(handler)
     try:
         with BlockingNode(config("a")) as node:
             node.set("online").add("alice")
-            spoken = []
+            pending = []
             for _ in range(300):
-                spoken.append(node._running().submit(partial(warn, "the node speaks")))
+                pending.append(node._require_thread().submit(partial(warn, "the node speaks")))
                 logger.warning("seen: %s", node.set("online"))
-            for each in spoken:
+            for each in pending:
                 each.result(20)
         process.log_thread.flush(20)
     finally:
         logger.removeHandler(handler)
-    lines = shown.getvalue().splitlines()
+    lines = output.getvalue().splitlines()
     assert lines.count("the node speaks") == lines.count("seen: ORSet(frozenset({'alice'}))") == 300
 
 
@@ -445,7 +451,7 @@ node.counter("visits").increment()
         ("import gc; visits = node.counter('visits'); del node; gc.collect()", 0),
     ],
 )
-def test_a_program_that_ends_leaves(a, ending, status):
+def test_exiting_process_leaves_the_cluster(a, ending, status):
     events = a.events()
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT.format(ending), str(a.address)],
@@ -463,7 +469,7 @@ def test_a_program_that_ends_leaves(a, ending, status):
 @pytest.mark.parametrize(
     ("module", "attribute"), [("gevent.monkey", "is_module_patched"), ("eventlet.patcher", "x")]
 )
-def test_green_threads_are_refused(monkeypatch, module, attribute):
+def test_green_threads_are_rejected(monkeypatch, module, attribute):
     class Patcher:
         is_module_patched = is_monkey_patched = staticmethod(lambda _: True)
 
@@ -483,7 +489,7 @@ def test_green_threads_are_refused(monkeypatch, module, attribute):
         (["enable-threads", "py-call-osafterfork"], 7, 0, None),
     ],
 )
-def test_uwsgi_has_to_let_a_node_run(monkeypatch, options, master, worker, remedy):
+def test_uwsgi_options_are_checked(monkeypatch, options, master, worker, remedy):
     uwsgi = SimpleNamespace(
         opt=dict.fromkeys(options, True), cores=1, numproc=1,
         masterpid=lambda: master, worker_id=lambda: worker,
@@ -493,16 +499,16 @@ def test_uwsgi_has_to_let_a_node_run(monkeypatch, options, master, worker, remed
         BlockingNode(config("a")).start().close()
 
 
-def test_the_end_of_a_program_waits_for_no_node_for_ever(monkeypatch, a):
+def test_exit_handler_waits_for_a_bounded_time(monkeypatch, a):
     class Stuck:
         def stop(self):
             pass
 
         def wait_for_end(self, timeout):
-            assert timeout <= process.EXIT_PATIENCE
+            assert timeout <= process.EXIT_TIMEOUT_SECONDS
 
     stuck = Stuck()
-    monkeypatch.setattr(process, "_running", {stuck})
+    monkeypatch.setattr(process, "_nodes", {stuck})
     process.leave_all()
     assert a.phase == "running"
     assert os.getpid()

@@ -1,4 +1,4 @@
-"""A process that is forked while a node runs: its calls are refused, or it becomes a member."""
+"""Forks of a process with a running node: the child's calls are rejected, or the child rejoins."""
 
 import itertools
 import multiprocessing
@@ -22,26 +22,29 @@ FORK = multiprocessing.get_context("fork")
 
 
 def in_child(function):
-    """What a function returns in a forked child, or the name of its error."""
+    """Run `function` in a forked child, and return the `repr` of its result, or its error as
+    text.
+    """
     out, into = os.pipe()
     child = os.fork()
     if not child:
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)  # Python's own handler would wait as well
+        # A Python-level handler would not run if the child were deadlocked.
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(50)
         try:
-            said = repr(function())
-        except BaseException as error:  # noqa: BLE001  # shown by the parent
-            said = f"{type(error).__name__}: {error}"
-        os.write(into, said.encode())
+            result = repr(function())
+        except BaseException as error:  # noqa: BLE001  # reported to the parent
+            result = f"{type(error).__name__}: {error}"
+        os.write(into, result.encode())
         os._exit(0)
     os.close(into)
     with open(out) as answer:
-        said = answer.read()
+        result = answer.read()
     os.waitpid(child, 0)
-    return said
+    return result
 
 
-def test_every_call_in_a_child_is_refused_at_once_and_the_parent_goes_on(tmp_path):
+def test_calls_in_a_child_are_rejected_and_the_parent_is_unaffected(tmp_path):
     with BlockingNode(config("a", data_dir=tmp_path)) as node:
         visits, watch = node.counter("visits"), node.watch()
         next(watch)
@@ -64,15 +67,15 @@ def test_every_call_in_a_child_is_refused_at_once_and_the_parent_goes_on(tmp_pat
         assert visits.value == 1
 
 
-def test_a_fork_while_the_disk_is_busy_does_not_hang(tmp_path):
-    over = threading.Event()
+def test_fork_during_disk_writes_does_not_hang(tmp_path):
+    stop = threading.Event()
     with BlockingNode(config("a", data_dir=tmp_path)) as node:
         entries = node.map("entries")
 
         def write():
             for number in itertools.count():
                 entries[f"{number % 5000}"] = number
-                if over.wait(0.0005 if number % 50 == 0 else 0):
+                if stop.wait(0.0005 if number % 50 == 0 else 0):
                     return
 
         writer = threading.Thread(target=write)
@@ -81,11 +84,11 @@ def test_a_fork_while_the_disk_is_busy_does_not_hang(tmp_path):
             for _ in range(20):
                 assert in_child(lambda: entries.get("x")).startswith("ForkedError")
         finally:
-            over.set()
+            stop.set()
             writer.join()
 
 
-def test_a_child_that_wants_to_becomes_a_member(tmp_path):
+def test_child_rejoins_as_a_separate_member(tmp_path):
     settings = {"data_dir": tmp_path, "tags": {"role": "web"}}
     with BlockingNode(config("web", **settings), after_fork="rejoin") as node:
         visits = node.counter("visits")
@@ -101,14 +104,14 @@ def test_a_child_that_wants_to_becomes_a_member(tmp_path):
             return node.name, visits.value, node.tags["role"]
 
         assert in_child(work) == "('web-2', 2, 'web')"
-        assert in_child(work) == "('web-2', 3, 'web')", "the lowest number that is free"
-        assert in_child(lambda: node.sync(acks=2, timeout=20)) == "None", "also as the first call"
+        assert in_child(work) == "('web-2', 3, 'web')", "the number is reused"
+        assert in_child(lambda: node.sync(acks=2, timeout=20)) == "None", "sync as the first call"
         assert visits.value == 3
         assert node.name == "web"
 
 
-def test_the_first_call_of_each_worker_finds_the_data_of_their_parent():
-    """Not only of its siblings, which are as new."""
+def test_first_call_in_each_worker_sees_the_parents_data():
+    """Syncing with a sibling is not enough, because the siblings start empty too."""
     with BlockingNode(Config.local(f"forks-{os.getpid()}"), after_fork="rejoin") as node:
         node.map("entries").update({str(number): number for number in range(2000)})
         with ThreadPoolExecutor(3) as threads:
@@ -116,7 +119,7 @@ def test_the_first_call_of_each_worker_finds_the_data_of_their_parent():
             assert [each.result() for each in found] == ["2000"] * 3
 
 
-def test_workers_join_also_without_a_call_and_leave(tmp_path):
+def test_workers_join_without_a_call_and_leave_at_exit(tmp_path):
     with BlockingNode(config("web"), after_fork="rejoin") as node:
         end = tmp_path / "end"
         workers = [FORK.Process(target=until, args=(end.exists, 60)) for _ in range(3)]
@@ -133,7 +136,8 @@ def test_workers_join_also_without_a_call_and_leave(tmp_path):
         until(lambda: states() == dict.fromkeys(names, "alive"))
         before = ids()
         os.kill(workers[0].pid, signal.SIGKILL)
-        workers[0].join()  # as servers do: its number is free when it has ended
+        # Reap the worker, as a server would. Its number is free once it has exited.
+        workers[0].join()
         again = FORK.Process(target=until, args=(end.exists, 60))
         again.start()
         until(lambda: ids() != before and states() == dict.fromkeys(names, "alive"))
@@ -144,7 +148,7 @@ def test_workers_join_also_without_a_call_and_leave(tmp_path):
         until(lambda: list(states().values()) == ["alive", "left", "left", "left"])
 
 
-def test_a_child_of_a_child_that_has_not_rejoined_yet_is_one_more_member():
+def test_grandchild_rejoins_even_if_its_parent_has_not_yet():
     with BlockingNode(config("web"), after_fork="rejoin") as node:
 
         def work():
@@ -156,21 +160,21 @@ def test_a_child_of_a_child_that_has_not_rejoined_yet_is_one_more_member():
         assert node.counter("visits").value == 2
 
 
-def test_a_child_that_is_forked_while_the_node_starts_can_start_its_own():
+def test_child_forked_during_startup_can_rejoin():
     node = BlockingNode(config("web"), after_fork="rejoin")
-    looked = threading.Event()
+    thread_started = threading.Event()
 
     def start():
-        node._begin()
-        looked.set()
+        node._start_thread()
+        thread_started.set()
 
     threading.Thread(target=start).start()
-    looked.wait()
+    thread_started.wait()
     assert in_child(lambda: (node.counter("visits").increment(), node.name)[1]) == "'web-2'"
     node.close()
 
 
-def test_a_node_that_can_rejoin_keeps_no_file():
+def test_siblings_file_is_closed_on_garbage_collection():
     siblings = Siblings()
     file = siblings._file
     os.fstat(file)
@@ -179,8 +183,8 @@ def test_a_node_that_can_rejoin_keeps_no_file():
         os.fstat(file)
 
 
-def test_a_fork_from_another_thread_while_all_write():
-    """The child has none of these threads, and the locks that they had."""
+def test_fork_while_other_threads_write_does_not_deadlock():
+    """The child inherits the locks that the writer threads held, but not the threads."""
     with BlockingNode(config("web")) as node:
         stop = threading.Event()
 
@@ -201,12 +205,12 @@ def test_a_fork_from_another_thread_while_all_write():
 
 
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
-def test_processes_that_start_anew_have_nodes_of_their_own(method):
+def test_spawned_processes_can_run_their_own_nodes(method):
     context = multiprocessing.get_context(method)
     with BlockingNode(config("a")) as a:
         with context.Pool(2) as pool:
-            said = pool.map(worker, [(config(f"b{number}", a), 5) for number in range(4)])
-        assert said == [5] * 4
+            result = pool.map(worker, [(config(f"b{number}", a), 5) for number in range(4)])
+        assert result == [5] * 4
         until(lambda: a.counter("jobs").value == 20)
 
 
@@ -219,14 +223,14 @@ def worker(job):
     return times
 
 
-def test_a_child_that_starts_another_program_is_no_member():
+def test_child_that_execs_does_not_join():
     with BlockingNode(config("web"), after_fork="rejoin") as node:
         program = [sys.executable, "-c", "import time; time.sleep(0.5)"]
         subprocess.run(program, preexec_fn=time.tzset, check=True)
         assert [member.name for member in node.members()] == ["web"]
 
 
-def test_what_a_parent_refuses():
+def test_invalid_after_fork_is_rejected():
     with pytest.raises(ValueError, match="rejoin"):
         BlockingNode(config("a"), after_fork="join")
     assert issubclass(ForkedError, Exception)

@@ -1,4 +1,4 @@
-"""Calls that wait end in time where a test has frozen the clocks, as freezegun does."""
+"""Timeouts still expire when a test has frozen the clocks, as freezegun does."""
 
 import asyncio
 import sys
@@ -13,25 +13,27 @@ from coterie.adapters.shared_node import _Shared, pass_on
 from coterie.node import SyncTimeout
 from tests.node.test_node import config
 
-LEFT_ALONE = ("threading", "queue", "asyncio", "selectors", "_pytest", "pytest_timeout")
-"""Modules that keep the real clocks under freezegun, or can be told to."""
+UNFROZEN_MODULES = ("threading", "queue", "asyncio", "selectors", "_pytest", "pytest_timeout")
+"""Modules that keep the real clocks under freezegun, by default or by configuration."""
 
 
 @pytest.fixture
 def frozen(monkeypatch):
-    """Puts clocks that stand still into all modules that have a function of `time`."""
+    """Replace the clock functions of `time` with frozen clocks in every module that has imported
+    them.
+    """
     clocks = (time.time, time.monotonic, time.perf_counter, time.time_ns, time.monotonic_ns)
-    still = {id(clock): partial(lambda now: now, clock()) for clock in clocks}
+    frozen_clocks = {id(clock): partial(lambda now: now, clock()) for clock in clocks}
     for name, module in list(sys.modules.items()):
-        if not name.startswith(LEFT_ALONE):
+        if not name.startswith(UNFROZEN_MODULES):
             for attribute, value in list(getattr(module, "__dict__", {}).items()):
-                if id(value) in still:
-                    monkeypatch.setattr(module, attribute, still[id(value)])
+                if id(value) in frozen_clocks:
+                    monkeypatch.setattr(module, attribute, frozen_clocks[id(value)])
     assert time.monotonic() == time.monotonic()
 
 
 @pytest.mark.usefixtures("frozen")
-def test_a_blocking_node_gives_up_in_time():
+def test_blocking_node_times_out_with_frozen_clocks():
     with BlockingNode(config("a")) as node:
         node.counter("visits").increment()
         with pytest.raises(SyncTimeout):
@@ -47,7 +49,7 @@ def test_a_blocking_node_gives_up_in_time():
 
 
 @pytest.mark.usefixtures("frozen")
-def test_an_asyncio_node_gives_up_in_time():
+def test_asyncio_node_times_out_with_frozen_clocks():
     async def main():
         async with AsyncioNode(config("a")) as node:
             with pytest.raises(SyncTimeout):
@@ -57,7 +59,7 @@ def test_an_asyncio_node_gives_up_in_time():
 
 
 @pytest.mark.usefixtures("frozen")
-def test_the_adapters_give_up_in_time(monkeypatch):
+def test_adapters_time_out_with_frozen_clocks(monkeypatch):
     module = sys.modules[pass_on.__module__]
     monkeypatch.setattr(module, "ACKNOWLEDGED_SECONDS_MAX", 0.05)
     monkeypatch.setattr(module, "MEMBERS_POLL_SECONDS", 0.01)
@@ -65,7 +67,8 @@ def test_the_adapters_give_up_in_time(monkeypatch):
         use(node)
         try:
             assert shared_node() is node
-            members = node.members() * 2  # one that never answers
+            # The duplicate stands for a member that never acknowledges.
+            members = node.members() * 2
             monkeypatch.setattr(node, "members", lambda: members)
             pass_on()
         finally:

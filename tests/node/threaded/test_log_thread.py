@@ -1,4 +1,4 @@
-"""A log handler of the program that fails costs one line, and nothing else."""
+"""A failing log handler loses the current record, and affects nothing else."""
 
 import logging
 
@@ -11,12 +11,12 @@ from tests.node.test_node import config
 log = logging.getLogger("coterie")
 
 
-class ToServer(logging.Handler):
-    """Sends lines to a server that may be away."""
+class RemoteHandler(logging.Handler):
+    """Simulates sending records to a log server that may be down."""
 
     def __init__(self, error=None):
         super().__init__()
-        self.lines, self.error, self.told = [], error, 0
+        self.lines, self.error, self.errors_handled = [], error, 0
 
     def emit(self, record):
         if self.error is not None:
@@ -24,13 +24,13 @@ class ToServer(logging.Handler):
         self.lines.append(record.getMessage())
 
     def handleError(self, record):  # noqa: N802
-        self.told += 1
+        self.errors_handled += 1
 
 
 @pytest.fixture
 def handlers():
-    """Two, of which the first one fails."""
-    both = ToServer(ConnectionError("the log server is away")), ToServer()
+    """Install two handlers, of which the first fails."""
+    both = RemoteHandler(ConnectionError("the log server is away")), RemoteHandler()
     for handler in both:
         log.addHandler(handler)
     log.setLevel(logging.INFO)
@@ -41,7 +41,7 @@ def handlers():
 
 
 @pytest.mark.parametrize("error", [ConnectionError("away"), SystemExit(1)])
-def test_lines_go_on_after_a_handler_that_fails(handlers, error):
+def test_logging_continues_after_a_handler_fails(handlers, error):
     first, second = handlers
     first.error = error
     with BlockingNode(config("a", secret=None)):
@@ -51,18 +51,18 @@ def test_lines_go_on_after_a_handler_that_fails(handlers, error):
         log_thread.flush(20)
     assert len(first.lines) == 1
     if isinstance(error, Exception):
-        assert first.told == 1
+        assert first.errors_handled == 1
         assert len(second.lines) == 2
 
 
-async def test_a_node_under_trio_goes_on_too(handlers):
+async def test_trio_node_survives_a_failing_handler(handlers):
     first, second = handlers
     async with Node(config("a", secret=None)) as node:
         assert node.phase == "running"
-    assert first.told == len(second.lines) == 1
+    assert first.errors_handled == len(second.lines) == 1
 
 
-def test_filters_of_the_program_choose_what_a_node_logs(handlers):
+def test_application_filters_apply_to_the_nodes_records(handlers):
     _, second = handlers
 
     def chosen(record):
@@ -73,7 +73,7 @@ def test_filters_of_the_program_choose_what_a_node_logs(handlers):
     log.addFilter(chosen)
     try:
         with BlockingNode(config("a", secret=None)) as node:
-            node._running().call(log.info, "another line")
+            node._require_thread().call(log.info, "another line")
             log_thread.flush(20)
     finally:
         log.removeFilter(chosen)

@@ -1,4 +1,4 @@
-"""Tests of programs put a mock in the place of a node, made from one that was not started."""
+"""Applications can build mocks from a node that has not been started."""
 
 import inspect
 from unittest.mock import Mock, create_autospec
@@ -11,7 +11,7 @@ from tests.node.test_node import config
 
 
 @pytest.mark.parametrize("kind", [AsyncioNode, BlockingNode, Node])
-def test_a_node_that_was_not_started_can_be_mocked(kind):
+def test_unstarted_node_can_be_mocked(kind):
     node = kind(config("a"))
     for mock in (create_autospec(node), Mock(spec=node)):
         mock.address = "10.0.0.1"
@@ -22,7 +22,8 @@ def test_a_node_that_was_not_started_can_be_mocked(kind):
         with pytest.raises(AttributeError):
             mock.no_call_of_a_node()
     with pytest.raises(TypeError):
-        create_autospec(node).broadcast()  # it lacks a topic
+        # The required topic is missing.
+        create_autospec(node).broadcast()
     assert dict(inspect.getmembers(node))["name"] == "a"
     with pytest.raises(NodeClosed, match="not started"):
         _ = node.address

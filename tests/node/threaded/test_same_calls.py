@@ -20,7 +20,7 @@ SHARDED_MAP_INTERNALS = {"write", "remove", "fetch", "listed", "here"}
 
 HANDLES = {
     "node": (lambda node: node, TRIO_ONLY),
-    "keys": (lambda node: node.keys, set()),
+    "keys": (lambda node: node.keys, {"expel"}),
     "services": (lambda node: node.services, set()),
     "tags": (lambda node: node.tags, set()),
     "presence": (lambda node: node.presence("lobby"), set()),
@@ -29,7 +29,10 @@ HANDLES = {
     "sharded": (lambda node: node.sharded("films"), SHARDED_MAP_INTERNALS),
     "cache": (lambda node: node.cache("users"), set()),
 }
-"""How to get each object from a node, and the names that only the trio version has."""
+"""How to get each object from a node, and the names that only the trio version has.
+
+`Keys.expel` implements `Node.expel`, which all three classes have.
+"""
 
 BLOCKING_EXTRAS = {("sharded", "get"): {"ends"}}
 """Parameters other than `timeout` that only the blocking version accepts."""
@@ -67,7 +70,7 @@ def test_threaded_objects_have_the_trio_api(cls, handle):
 @pytest.mark.parametrize(
     ("reference", "threaded", "internals"),
     [
-        (Watcher, [AsyncioWatch, BlockingWatch], {"begin"}),
+        (Watcher, [AsyncioWatch, BlockingWatch], {"begin_snapshot"}),
         (Answers(), [AsyncioAnswers, BlockingAnswers], {"answered"}),
     ],
     ids=["watch", "answers"],

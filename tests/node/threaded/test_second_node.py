@@ -1,4 +1,4 @@
-"""A process that starts a node again, as a notebook does, is told to close the first one."""
+"""Starting a duplicate node in the same process, as rerunning a notebook cell does, is rejected."""
 
 import asyncio
 from uuid import uuid4
@@ -22,15 +22,15 @@ def config(**settings):
     return test_node.config("a", secret=None, **settings)
 
 
-def refused(settings):
-    with pytest.raises(StartError, match=r"'a' already .*; try: node\.close\(\)"):
+def assert_rejected(settings):
+    with pytest.raises(StartError, match=r"'a' is already running .*; try: call node\.close\(\)"):
         BlockingNode(settings).start()
 
 
-def test_a_name_is_given_once_in_an_application(application):
+def test_duplicate_name_in_an_application_is_rejected(application):
     settings = Config.local(application, name="a")
     with BlockingNode(settings) as node:
-        refused(settings)
+        assert_rejected(settings)
         with BlockingNode(Config.local(application, name="b")), BlockingNode(config()):
             assert node.phase == "running"
         node.leave()
@@ -38,33 +38,33 @@ def test_a_name_is_given_once_in_an_application(application):
             pass
 
 
-def test_a_name_that_was_not_given_is_found(application):
+def test_default_name_gets_a_suffix(application):
     with BlockingNode(Config.local(application)) as one, BlockingNode(one.config) as two:
         assert two.name == f"{one.name}-2"
 
 
-def test_a_name_is_given_once_in_a_cluster_that_is_joined():
+def test_duplicate_name_in_a_joined_cluster_is_rejected():
     with BlockingNode(test_node.config("b", secret=None)) as b:
         settings = config(join=[str(b.address)])
         with BlockingNode(settings) as node:
-            refused(settings)
-            refused(config(join=[f"localhost:{node.address.port}"]))
+            assert_rejected(settings)
+            assert_rejected(config(join=[f"localhost:{node.address.port}"]))
             with BlockingNode(config()) as elsewhere, BlockingNode(config(cluster="another")):
                 assert elsewhere.name == node.name
 
 
-def test_a_port_and_a_data_directory_are_used_once(application, tmp_path, monkeypatch):
+def test_duplicate_port_or_data_directory_is_rejected(application, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with BlockingNode(Config.local(application, name="a", data_dir="var")) as node:
         with BlockingNode(Config.local(application, data_dir=tmp_path / "var")) as other:
-            assert other.name != node.name, "each process has a part of it"
-        refused(config(cluster="another", data_dir="var"))
+            assert other.name != node.name, "each node has its own subdirectory"
+        assert_rejected(config(cluster="another", data_dir="var"))
         port = node.address.port
     with BlockingNode(config(bind=f"127.0.0.1:{port}")):
-        refused(Config(bind=f"127.0.0.1:{port}"))
+        assert_rejected(Config(bind=f"127.0.0.1:{port}"))
 
 
-def test_an_asyncio_node_is_refused_too(application):
+def test_duplicate_asyncio_node_is_rejected(application):
     async def main():
         async with AsyncioNode(Config.local(application, name="a")) as node:
             with pytest.raises(StartError, match=r"node\.close\(\)"):

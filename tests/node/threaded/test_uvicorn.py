@@ -1,4 +1,4 @@
-"""uvicorn ends a process by a signal, and the nodes of that process leave before."""
+"""uvicorn terminates its process with a signal, and the nodes must leave before that."""
 
 import asyncio
 import os
@@ -25,17 +25,17 @@ async def app(scope, receive, send):
 
 
 @pytest.mark.parametrize("workers", ["1", "2"])
-def test_a_node_that_was_started_at_import_leaves(tmp_path, workers):
+def test_node_started_at_import_leaves_on_sigterm(tmp_path, workers):
     application = f"test-{uuid4()}"
     (tmp_path / "site_of_ours.py").write_text(SITE.replace("APPLICATION", application), "utf-8")
-    words = "-m", "uvicorn", "--port=0", f"--workers={workers}", "site_of_ours:app"
+    arguments = "-m", "uvicorn", "--port=0", f"--workers={workers}", "site_of_ours:app"
     with BlockingNode(Config.local(application, name="~")) as observer:
 
         def states():
             return [member.state for member in observer.members()[:-1]]
 
         with subprocess.Popen(
-            [sys.executable, *words], cwd=tmp_path, stderr=subprocess.PIPE, text=True,
+            [sys.executable, *arguments], cwd=tmp_path, stderr=subprocess.PIPE, text=True,
             env=os.environ | {"PYTHONPATH": str(tmp_path)},
         ) as server:  # fmt: skip
             until(lambda: states() == ["alive"] * int(workers))
@@ -48,7 +48,7 @@ def test_a_node_that_was_started_at_import_leaves(tmp_path, workers):
     clean_up(application)
 
 
-def test_a_server_that_ends_within_a_program_takes_no_node_with_it():
+def test_embedded_server_shutdown_does_not_stop_the_node():
     async def app(scope, receive, send):
         pass
 
