@@ -1,6 +1,6 @@
-"""Back ends for packages that otherwise need a server: each module here is for one of them.
+"""Serverless backends for third-party packages. Each public module supports one package.
 
-coterie.adapters.use(node)  # otherwise the adapters start a node of their own
+coterie.adapters.use(node)  # Optional: by default, the adapters start their own node.
 """
 
 from coterie.adapters.shared_node import shared_node, use

@@ -1,8 +1,8 @@
-"""A cache for `cachelib` in the memory of a program's processes, which all hold the same values.
+"""A `cachelib` backend that replicates values in memory across an application's processes.
 
     app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=CoterieCache("sessions", wait=True))
 
-With these settings Flask-Session keeps its sessions there, without a server.
+With this configuration, Flask-Session stores its sessions in the cache and needs no server.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from typing import Any
 
 from cachelib.base import BaseCache
 
-from coterie.adapters.serialization import Objects, PlainData, SignedPickles
-from coterie.adapters.shared_values import VALUES_MAX, SharedValues
+from coterie.adapters.serialization import PlainData, Serializer, SignedPickles
+from coterie.adapters.shared_values import DEFAULT_MAX_VALUES, SharedValues
 from coterie.node.pickle_policy import CACHELIB
 
 
 class CoterieCache(BaseCache):
-    """A cache back end of `cachelib`."""
+    """A replicated cache backend for `cachelib`."""
 
     def __init__(
         self,
         name: str = "",
         *,
-        threshold: int = VALUES_MAX,
+        threshold: int = DEFAULT_MAX_VALUES,
         wait: bool = False,
         agent: str | None = None,
         secret: str | bytes | None = None,
@@ -32,80 +32,96 @@ class CoterieCache(BaseCache):
         default_timeout: int | dt.timedelta = 300,
         ignore_delete_many_errors: bool = True,
     ) -> None:
-        """Caches of one name have the same values, in all processes. Beyond `threshold` of them, a
-        third makes room: those that were written longest ago.
+        """Open the cache called `name`.
 
-        With `wait`, a write returns when the other processes have it. Sessions need that, because
-        the next request may go to another process.
+        Args:
+            name: Caches with the same name share their values across all processes.
+            threshold: Maximum number of values. When the cache is full, the least recently written
+                third is evicted.
+            wait: Block each write until the other processes have received it. Sessions need this,
+                because the next request may go to another process.
+            agent: Address of a local agent, such as ``unix:/run/coterie/agent.sock``. The agent
+                then stores the values, and this process starts no node.
+            secret: A key shared by all workers, used to sign pickles stored in the agent. Without a
+                secret, an agent cache accepts only plain data.
+            sharded: Store each value on a few processes instead of on all of them. `threshold` does
+                not apply to a sharded cache.
+            default_timeout: TTL of values written without a timeout. 0 means no expiry.
+            ignore_delete_many_errors: Passed to `cachelib.BaseCache`.
 
-        With `agent`, an address like ``unix:/run/coterie/agent.sock``, the agent of the machine has
-        the values, and this process starts no node. `secret` is a text that all workers have: it
-        signs what they pickle. Without one, the values have to be plain data.
-
-        With `sharded`, a few processes have each value, and not all. Then `threshold` is no limit.
+        Raises:
+            ValueError: Both `agent` and `sharded` are set, or `agent` is not a valid address.
         """
         super().__init__(default_timeout, ignore_delete_many_errors)
         name = f"{CACHELIB} {name}".strip()
-        objects: Objects | None = None
+        serializer: Serializer | None = None
         if agent is not None:
-            objects = SignedPickles(name, lambda: [secret]) if secret else PlainData()
-        self._values = SharedValues(name, threshold, agent=agent, objects=objects, sharded=sharded)
+            serializer = SignedPickles(name, lambda: [secret]) if secret else PlainData()
+        self._values = SharedValues(
+            name, threshold, agent=agent, serializer=serializer, sharded=sharded
+        )
         self._wait = wait
 
     def get(self, key: str) -> Any:
-        """The value of a key, or None."""
+        """Return the value of `key`, or None if it is missing."""
         return self._values.get(key)
 
     def has(self, key: str) -> bool:
-        """Whether a key has a value."""
+        """Return whether `key` has a value."""
         return self._values.has(key)
 
     def set(self, key: str, value: Any, timeout: int | dt.timedelta | None = None) -> bool:
-        """Set the value of a key."""
+        """Store `value` under `key` for `timeout` seconds."""
         self._values.put(key, value, self._ttl(timeout))
-        self._pass_on()
+        self._wait_if_configured()
         return True
 
     def add(self, key: str, value: Any, timeout: int | dt.timedelta | None = None) -> bool:
-        """Set the value of a key that has none here; whether it had none."""
+        """Store `value` unless `key` exists locally, and return whether it was stored."""
         added = self._values.add(key, value, self._ttl(timeout))
-        self._pass_on()
+        self._wait_if_configured()
         return added
 
     def delete(self, key: str) -> bool:
-        """Delete a value; whether there was one."""
+        """Delete `key` and return whether it existed."""
         deleted = self._values.delete(key)
-        self._pass_on()
+        self._wait_if_configured()
         return deleted
 
     def clear(self) -> bool:
         """Delete all values."""
         self._values.clear()
-        self._pass_on()
+        self._wait_if_configured()
         return True
 
     def inc(self, key: str, delta: int = 1) -> int:
-        """Add to a number, which begins with 0. No addition of another process is lost."""
+        """Add `delta` to a counter and return the new value.
+
+        A missing counter starts at 0. Concurrent increments by other processes are not lost.
+        """
         total: int | None = None
         while total is None:
             try:
                 total = self._values.increase(key, delta)
             except KeyError:
-                if self._values.begin(key, delta, self._ttl(None)):  # else another thread has
+                # If another thread created the counter first, retry the increment.
+                if self._values.begin(key, delta, self._ttl(None)):
                     total = delta
-        self._pass_on()
+        self._wait_if_configured()
         return total
 
     def dec(self, key: str, delta: int = 1) -> int:
-        """Subtract from a number, which begins with 0."""
+        """Subtract `delta` from a counter and return the new value. A missing counter starts at
+        0.
+        """
         return self.inc(key, -delta)
 
-    def _pass_on(self) -> None:
+    def _wait_if_configured(self) -> None:
         if self._wait:
             self._values.pass_on()
 
     def _ttl(self, timeout: float | dt.timedelta | None) -> float | None:
-        """The seconds that a value lives. 0 means for ever."""
+        """Convert a cachelib timeout to a TTL in seconds. A timeout of 0 means no expiry."""
         if isinstance(timeout, dt.timedelta):
             return timeout.total_seconds() or None
         return float(self.default_timeout if timeout is None else timeout) or None

@@ -1,20 +1,21 @@
-"""A channel layer for Django Channels, in the processes of the site themselves.
+"""A Django Channels layer that runs inside the site's own processes.
 
     CHANNEL_LAYERS = {"default": {"BACKEND": "coterie.adapters.channels.CoterieChannelLayer"}}
 
-Everything travels as broadcasts of the node that all adapters share. What holds:
+All traffic is sent as broadcasts on the node that the adapters share. The guarantees are:
 
-* *A channel of one process* (`new_channel`, so each consumer) gets the messages of one sender in
-  order, each at most once. They are lost with that process.
-* *A group* reaches the channels that were in it at each process when the message arrived there. A
-  channel is in a group for as long as its process runs, or until it is discarded.
-* *Any other channel* is a queue for workers. A message waits in the process that sent it until a
-  task anywhere asks for one, and goes to that task only: never to two, also in a partition. It is
-  lost when the process that has it ends, or when a partition begins while it is under way.
-* *In a partition* each side goes on alone. What one side sends meanwhile arrives at the other one
-  if the partition was short (`docs/guarantees.md`, broadcasts), and before it has expired.
-* `ChannelFull` is raised at once for a channel of this process. For one of another process it is
-  raised once that process has said so; messages until then are dropped.
+* *A process-specific channel* (from `new_channel`; every consumer has one) receives each sender's
+  messages in order and at most once. Queued messages are lost if the process exits.
+* *A group message* reaches the channels that belong to the group in each process when the message
+  arrives there. A channel stays in a group until it is discarded or its process exits.
+* *Any other channel* is a work queue. A message stays in the sending process until a task in any
+  process requests it, and is never delivered twice, even during a partition. It is lost if the
+  process that holds it exits, or if a partition begins while it is in flight.
+* *During a partition*, each side continues independently. Messages reach the other side afterwards
+  if they have not expired and the partition was short (see the guarantees for broadcasts in the
+  manual).
+* `ChannelFull` is raised immediately for a local channel. For a channel of another process, it is
+  raised once that process has reported the channel as full; until then, messages are dropped.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from channels import exceptions
 from channels.exceptions import ChannelFull
 from channels.layers import BaseChannelLayer
 
-from coterie.adapters.long_messages import Assembly, broadcasts
+from coterie.adapters.long_messages import Reassembler, split_message
 from coterie.adapters.shared_node import shared_node
 from coterie.gossip import UserEvent, UserEventsLost
 from coterie.node.threaded.base import broadcast_at_once, listen, say
@@ -47,34 +48,34 @@ from coterie.node.threaded.base import broadcast_at_once, listen, say
 log = logging.getLogger("coterie")
 
 MESSAGE_BYTES = 4 * 1024 * 1024
-"""The largest message, as msgpack: more than 1 MB of JSON, which all layers have to carry, whatever
-is in it."""
+"""Maximum size of a message encoded as msgpack. Every layer must carry 1 MB of JSON, and this limit
+is high enough for any such message.
+"""
 
-ROOM_POLL_SECONDS = 0.005
-"""Seconds between two looks whether there is room for another broadcast."""
+BROADCAST_RETRY_SECONDS = 0.005
+"""Interval between attempts to broadcast while the node has no capacity."""
 
-ASK_AGAIN_SECONDS = 1.0
-"""Seconds after which a task that waits asks another process for a message: the first one may have
-ended."""
+REQUEST_RETRY_SECONDS = 1.0
+"""Time after which a waiting task requests a message from another process, in case the first
+process has exited.
+"""
 
-DROPPED_LOG_SECONDS = 10.0
-"""The least seconds between two lines about dropped messages."""
+DROP_WARNING_INTERVAL_SECONDS = 10.0
+"""Minimum interval between warnings about dropped messages."""
 
-CHANNELS_MAX = 10_000
-"""The most channels of which this process remembers that they are full, or that it takes messages
-from them."""
+MAX_TRACKED_CHANNELS = 10_000
+"""Maximum number of entries in each table of full channels and of offers."""
 
 
-class MessageTooLarge(exceptions.MessageTooLarge, ValueError):  # noqa: N818  # the name of Channels
-    """A message has more than `MESSAGE_BYTES`, and was not sent. It was a `ValueError` alone in
-    earlier releases.
+class MessageTooLarge(exceptions.MessageTooLarge, ValueError):  # noqa: N818
+    """The message exceeds `MESSAGE_BYTES` and was not sent.
+
+    This is also a `ValueError`, which is what earlier releases raised.
     """
 
 
 class CoterieChannelLayer(BaseChannelLayer):
-    """The channel layer. Its settings go into `CONFIG`; layers with the same `prefix` belong
-    together.
-    """
+    """The channel layer, configured through `CONFIG` in the `CHANNEL_LAYERS` setting."""
 
     extensions = ("groups", "flush")
 
@@ -86,86 +87,113 @@ class CoterieChannelLayer(BaseChannelLayer):
         group_expiry: float = 86400,
         prefix: str = "asgi",
     ) -> None:
-        """A message ends after `expiry` seconds, and the place of a channel in a group after
-        `group_expiry`. A channel holds `capacity` messages in each process, or what
-        `channel_capacity` says for the first pattern that its name matches.
+        """Configure the layer.
+
+        Args:
+            expiry: TTL of a message, in seconds.
+            capacity: Maximum number of unread messages per channel in each process.
+            channel_capacity: Overrides `capacity` by channel name pattern. The first match applies.
+            group_expiry: TTL of a channel's membership in a group, in seconds.
+            prefix: Only layers with the same prefix exchange messages.
         """
         super().__init__(expiry=expiry, capacity=capacity)
         self.channel_capacity = self.compile_capacities(channel_capacity or {})
         self.group_expiry = group_expiry
         self.prefix = prefix
-        self._posts: dict[int, PostOffice] = {}
+        self._routers: dict[int, Router] = {}
 
-    async def _here(self) -> PostOffice:
-        """The part of this layer that belongs to this process: after a fork there is another."""
+    async def _router(self) -> Router:
+        """Return the router of the current process. A forked child gets its own router."""
         process = os.getpid()
-        if process not in self._posts:
+        if process not in self._routers:
             node = await asyncio.to_thread(shared_node)
-            self._posts.setdefault(process, PostOffice(self, node))  # perhaps another thread did it
-        return self._posts[process]
+            # Another thread may have created the router in the meantime.
+            self._routers.setdefault(process, Router(self, node))
+        return self._routers[process]
 
-    def _packed(self, message: Mapping[str, Any]) -> bytes:
+    def _encode(self, message: Mapping[str, Any]) -> bytes:
         if not isinstance(message, dict):
-            raise TypeError(f"a message is a dict, not {message!r}")
+            raise TypeError(f"message must be a dict, got {message!r}")
         data: bytes = msgpack.packb(message)
         if len(data) > MESSAGE_BYTES:
-            size = f"{MESSAGE_BYTES} bytes as msgpack, and this one {len(data)}"
-            raise MessageTooLarge(f"a message has at most {size}")
+            size = f"{MESSAGE_BYTES} bytes as msgpack, got {len(data)}"
+            raise MessageTooLarge(f"message must be at most {size}")
         return data
 
     async def send(self, channel: str, message: Mapping[str, Any]) -> None:
-        """Send a message to a channel. `ChannelFull` when that has no room."""
+        """Send `message` to `channel`.
+
+        Raises:
+            ChannelFull: The channel is at capacity.
+            MessageTooLarge: The encoded message exceeds `MESSAGE_BYTES`.
+            TypeError: The channel name is invalid, or `message` is not a serializable dict.
+        """
         self.require_valid_channel_name(channel)
-        data = self._packed(message)
-        if not await (await self._here()).send(channel, data):
+        data = self._encode(message)
+        if not await (await self._router()).send(channel, data):
             raise ChannelFull(channel)
 
     async def receive(self, channel: str) -> dict[str, Any]:
-        """The next message of a channel; one of a single process is received there."""
+        """Wait for the next message on `channel` and return it.
+
+        A process-specific channel can only be read in the process that created it.
+        """
         self.require_valid_channel_name(channel)
-        post = await self._here()
-        assert "!" not in channel or post.owns(channel), f"{channel} belongs to another process"
-        message: dict[str, Any] = msgpack.unpackb(await post.receive(channel), strict_map_key=False)
+        router = await self._router()
+        assert "!" not in channel or router.owns(channel), f"{channel} belongs to another process"
+        message: dict[str, Any] = msgpack.unpackb(
+            await router.receive(channel), strict_map_key=False
+        )
         return message
 
     async def new_channel(self, prefix: str = "specific") -> str:
-        """The name of a new channel, which only this process receives from."""
-        return f"{prefix}.{(await self._here()).name}!{token_hex(8)}"
+        """Return the name of a new channel that only this process can receive from."""
+        return f"{prefix}.{(await self._router()).name}!{token_hex(8)}"
 
     async def group_add(self, group: str, channel: str) -> None:
         """Add a channel to a group."""
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)
-        await (await self._here()).change_group("add", group, channel)
+        await (await self._router()).change_group("add", group, channel)
 
     async def group_discard(self, group: str, channel: str) -> None:
-        """Take a channel out of a group."""
+        """Remove a channel from a group."""
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)
-        await (await self._here()).change_group("discard", group, channel)
+        await (await self._router()).change_group("discard", group, channel)
 
     async def group_send(self, group: str, message: Mapping[str, Any]) -> None:
-        """Send a message to all channels of a group; those that are full do not get it."""
+        """Send `message` to every channel in `group`, skipping channels that are full.
+
+        Raises:
+            MessageTooLarge: The encoded message exceeds `MESSAGE_BYTES`.
+            TypeError: The group name is invalid, or `message` is not a serializable dict.
+        """
         self.require_valid_group_name(group)
-        data = self._packed(message)
-        await (await self._here()).group_send(group, data)
+        data = self._encode(message)
+        await (await self._router()).group_send(group, data)
 
     async def flush(self) -> None:
         """Drop all messages and groups, in all processes."""
-        await (await self._here()).flush()
+        await (await self._router()).flush()
 
     async def close(self) -> None:
-        """Nothing has to be closed: the node leaves when the program ends."""
+        """Do nothing. The shared node leaves the cluster when the process exits."""
 
     close_pools = close
-    """The name that the layers with Redis have for it."""
+    """Alias of `close`, for compatibility with the Redis layers."""
 
 
-class PostOffice:
-    """The messages, tasks and groups of one process, and what it tells the others.
+class Router:
+    """Holds the queues and groups of one process and exchanges messages with other processes.
 
-    A broadcast is `[sender, receiver, what, …]`, where both are `name`s, and the receiver is empty
-    for all; `long_messages.py` has those in parts. They are taken in by the node's thread.
+    Each broadcast is `[sender, receiver, command, *arguments]`. The sender and receiver are router
+    names, and an empty receiver addresses all routers. Large messages are chunked (see
+    `long_messages.py`). Incoming broadcasts are handled in the node's thread.
+
+    Work queues are pull-based. A process with queued messages broadcasts "offer", a waiting
+    receiver sends "ask" to one such process, and the reply is "given" or "none". A new receiver
+    broadcasts "anyone" to discover existing offers.
     """
 
     def __init__(self, layer: CoterieChannelLayer, node: Any) -> None:
@@ -174,138 +202,147 @@ class PostOffice:
         self._node = node
         self._topic = f"channels {layer.prefix}"
         self._lock = Lock()
-        """Held for changes of the dictionaries below, and never during a call of the node."""
+        """Guards changes to the dictionaries below. Never held while calling the node."""
         self._groups: dict[str, dict[str, float]] = {}
-        """When each channel was added."""
+        """For each group, its channels and the time at which each was added."""
         self._full: dict[str, float] = {}
-        """Channels of other processes that are full, and until when this is believed."""
-        self._told_full: dict[str, None] = {}
-        """Channels of this process that others believe to be full."""
+        """Remote channels reported as full, with the time at which each report expires."""
+        self._reported_full: dict[str, None] = {}
+        """Local channels that this process has reported as full."""
         self._offers: dict[str, dict[str, float]] = {}
-        """For each channel that tasks here have received from: the processes that have messages,
-        and until when this is believed.
+        """For each queue that local tasks have read: the processes that offer messages, with the
+        time at which each offer expires.
         """
-        self._asked: dict[str, float] = {}
-        """When a message was asked for, and has not come."""
-        self._said_full = -inf
-        """When the log last had a line about a full channel."""
-        self._assembly = Assembly()
+        self._requested_at: dict[str, float] = {}
+        """For each queue, the time of the pending request for a message."""
+        self._last_drop_warning = -inf
+        self._reassembler = Reassembler()
         self._boxes = Mailboxes(self._leave_groups)
-        self._listener = listen(node, self._topic, self._hear)
+        self._listener = listen(node, self._topic, self._on_broadcast)
 
     def owns(self, channel: str) -> bool:
-        """Whether a channel is one of this process."""
+        """Return whether `channel` is specific to this process."""
         return _owner(channel) == self.name
 
-    def _letter(self, data: bytes, seconds: float | None = None) -> Letter:
-        return Letter(time.monotonic() + (self._layer.expiry if seconds is None else seconds), data)
+    def _with_expiry(self, data: bytes, seconds: float | None = None) -> QueuedMessage:
+        return QueuedMessage(
+            time.monotonic() + (self._layer.expiry if seconds is None else seconds), data
+        )
 
-    async def _say(self, to: str, *words: Any) -> None:
-        """Broadcast to one process, or to all, as soon as there is room."""
-        for each in broadcasts(words):
-            said = [self.name, to, *each]
-            while not broadcast_at_once(self._node, self._topic, said):  # noqa: ASYNC110  # time helps
-                await asyncio.sleep(ROOM_POLL_SECONDS)
+    async def _broadcast(self, to: str, *fields: Any) -> None:
+        """Broadcast to router `to`, or to all if it is empty, waiting for capacity if necessary."""
+        for each in split_message(fields):
+            payload = [self.name, to, *each]
+            # Capacity returns over time, and there is no event to wait for.
+            while not broadcast_at_once(self._node, self._topic, payload):  # noqa: ASYNC110
+                await asyncio.sleep(BROADCAST_RETRY_SECONDS)
 
-    def _answer(self, to: str, *words: Any) -> None:
-        """The same in the node's thread."""
-        for each in broadcasts(words):
+    def _broadcast_from_node(self, to: str, *fields: Any) -> None:
+        """Broadcast to router `to`, or to all if it is empty, from the node's thread."""
+        for each in split_message(fields):
             say(self._node, self._topic, [self.name, to, *each])
 
     # Channels.
 
     async def send(self, channel: str, data: bytes) -> bool:
-        """Send a message. False when the channel is full."""
+        """Send a message, or return False if the channel is full."""
         owner = _owner(channel)
         if owner in ("", self.name):
-            put = self._boxes.put(channel, self._letter(data), self._layer.get_capacity(channel))
-            if put is Put.FIRST and not owner:
-                await self._say("", "offer", channel)
-            return put is not Put.FULL
+            put = self._boxes.put(
+                channel, self._with_expiry(data), self._layer.get_capacity(channel)
+            )
+            if put is PutResult.FIRST and not owner:
+                await self._broadcast("", "offer", channel)
+            return put is not PutResult.FULL
         if self._full.get(channel, 0.0) > time.monotonic():
             return False
-        await self._say(owner, "letter", channel, float(self._layer.expiry), data)
+        await self._broadcast(owner, "letter", channel, float(self._layer.expiry), data)
         return True
 
     async def receive(self, channel: str) -> bytes:
-        """The next message."""
+        """Wait for the next message on `channel` and return it."""
         while True:
-            letter = self._boxes.take(channel)
-            if letter is not None:
-                if channel in self._told_full:
-                    self._told_full.pop(channel, None)
-                    await self._say("", "free", channel)
-                return letter.data
+            queued = self._boxes.take(channel)
+            if queued is not None:
+                if channel in self._reported_full:
+                    self._reported_full.pop(channel, None)
+                    await self._broadcast("", "free", channel)
+                return queued.data
             try:
                 if "!" in channel:
                     await self._boxes.wait(channel)
                 else:
-                    await self._look_elsewhere(channel)
+                    await self._wait_on_queue(channel)
             except asyncio.CancelledError:
-                if self._boxes.is_left(channel) and "!" not in channel:
+                if self._boxes.forward_wakeup(channel) and "!" not in channel:
                     broadcast_at_once(self._node, self._topic, [self.name, "", "offer", channel])
                 raise
 
-    async def _look_elsewhere(self, channel: str) -> None:
-        """Wait for a message, of this process or of another."""
+    async def _wait_on_queue(self, channel: str) -> None:
+        """Wait for a message on a work queue, requesting one from other processes meanwhile."""
         if channel not in self._offers:
-            self._remember(self._offers, channel, {})
-            await self._say("", "anyone", channel)
+            self._set_bounded(self._offers, channel, {})
+            await self._broadcast("", "anyone", channel)
         waiting = asyncio.ensure_future(self._boxes.wait(channel))
         try:
             while not waiting.done():
-                asked = self._whom_to_ask(channel)
-                if asked is not None:
-                    await self._say(asked, "ask", channel)
-                await asyncio.wait([waiting], timeout=ASK_AGAIN_SECONDS)
+                source = self._pick_source(channel)
+                if source is not None:
+                    await self._broadcast(source, "ask", channel)
+                await asyncio.wait([waiting], timeout=REQUEST_RETRY_SECONDS)
         finally:
             if not waiting.done():
                 waiting.cancel()
                 with suppress(asyncio.CancelledError):
                     await waiting
 
-    def _whom_to_ask(self, channel: str) -> str | None:
-        """A process that has messages, unless one was asked a moment ago."""
+    def _pick_source(self, channel: str) -> str | None:
+        """Pick a process that offers messages. Return None if none does or a request is pending."""
         now = time.monotonic()
         with self._lock:
             offers = self._offers.get(channel, {})
             for name in [name for name, until in offers.items() if until <= now]:
                 del offers[name]
-            if not offers or self._asked.get(channel, -inf) > now - ASK_AGAIN_SECONDS / 2:
+            if (
+                not offers
+                or self._requested_at.get(channel, -inf) > now - REQUEST_RETRY_SECONDS / 2
+            ):
                 return None
-            self._asked[channel] = now
+            self._requested_at[channel] = now
             name = next(iter(offers))
-            offers[name] = offers.pop(name)  # the processes take turns
+            # Move the process to the end, so that requests are distributed round-robin.
+            offers[name] = offers.pop(name)
             return name
 
-    # Groups. A channel of one process is in groups there; any other one where it was added.
+    # Groups. The membership of a process-specific channel is stored in the owning process. The
+    # membership of a work queue is stored in the process that added it.
 
-    async def change_group(self, what: str, group: str, channel: str) -> None:
+    async def change_group(self, action: str, group: str, channel: str) -> None:
         """Add a channel to a group, or discard it."""
         owner = _owner(channel)
         if owner in ("", self.name):
-            self._change_group(what, group, channel)
-        if owner != self.name and (owner or what == "discard"):
-            await self._say(owner, what, group, channel)
+            self._change_group(action, group, channel)
+        if owner != self.name and (owner or action == "discard"):
+            await self._broadcast(owner, action, group, channel)
 
-    def _change_group(self, what: str, group: str, channel: str) -> None:
+    def _change_group(self, action: str, group: str, channel: str) -> None:
         with self._lock:
-            if what == "add":
+            if action == "add":
                 self._groups.setdefault(group, {})[channel] = time.monotonic()
             elif group in self._groups:
                 self._groups[group].pop(channel, None)
                 if not self._groups[group]:
                     del self._groups[group]
 
-    def _remember(self, table: dict[str, Any], key: str, value: Any) -> None:
-        """Set an entry, and drop the oldest one beyond the bound."""
+    def _set_bounded(self, table: dict[str, Any], key: str, value: Any) -> None:
+        """Set an entry in `table`, evicting the oldest entry if the table is full."""
         with self._lock:
             table[key] = value
-            if len(table) > CHANNELS_MAX:
+            if len(table) > MAX_TRACKED_CHANNELS:
                 del table[next(iter(table))]
 
     def _leave_groups(self, channel: str) -> None:
-        """A message has ended in this channel, so nothing receives from it any more."""
+        """Remove `channel` from all groups, because an expired message shows it has no receiver."""
         with self._lock:
             groups = [group for group, channels in self._groups.items() if channel in channels]
         for group in groups:
@@ -313,12 +350,12 @@ class PostOffice:
 
     async def group_send(self, group: str, data: bytes) -> None:
         """Send a message to all channels of a group."""
-        for channel in self._deliver(group, self._letter(data)):
-            await self._say("", "offer", channel)
-        await self._say("", "group", group, float(self._layer.expiry), data)
+        for channel in self._deliver(group, self._with_expiry(data)):
+            await self._broadcast("", "offer", channel)
+        await self._broadcast("", "group", group, float(self._layer.expiry), data)
 
-    def _deliver(self, group: str, letter: Letter) -> list[str]:
-        """Put a message into the channels that are in a group here; those to be offered."""
+    def _deliver(self, group: str, queued: QueuedMessage) -> list[str]:
+        """Queue a message on the local channels of `group`, and return the queues to offer."""
         oldest = time.monotonic() - self._layer.group_expiry
         with self._lock:
             channels = dict(self._groups.get(group, {}))
@@ -327,126 +364,137 @@ class PostOffice:
             if since < oldest:
                 self._change_group("discard", group, channel)
                 continue
-            put = self._boxes.put(channel, letter, self._layer.get_capacity(channel))
-            if put is Put.FIRST and "!" not in channel:
+            put = self._boxes.put(channel, queued, self._layer.get_capacity(channel))
+            if put is PutResult.FIRST and "!" not in channel:
                 offered.append(channel)
-            elif put is Put.FULL:
-                self._say_full(channel)
+            elif put is PutResult.FULL:
+                self._warn_dropped(channel)
         return offered
 
-    def _say_full(self, channel: str) -> None:
-        """Log that a message was dropped, at most once in a while."""
-        if self._said_full < time.monotonic() - DROPPED_LOG_SECONDS:
-            self._said_full = time.monotonic()
+    def _warn_dropped(self, channel: str) -> None:
+        """Log a rate-limited warning that a message was dropped."""
+        if self._last_drop_warning < time.monotonic() - DROP_WARNING_INTERVAL_SECONDS:
+            self._last_drop_warning = time.monotonic()
             capacity = self._layer.get_capacity(channel)
-            text = "a message was dropped: the channel %s has %s unread ones, its capacity"
+            text = "a message was dropped: channel %s is at its capacity of %s unread messages"
             log.warning(text, channel, capacity)
 
     async def flush(self) -> None:
-        """Drop everything everywhere."""
+        """Drop all messages and groups in every process."""
         self._clear()
-        await self._say("", "flush")
+        await self._broadcast("", "flush")
 
     def _clear(self) -> None:
         self._boxes.clear()
         with self._lock:
             self._groups.clear()
             self._full.clear()
-            self._told_full.clear()
+            self._reported_full.clear()
 
-    # What other processes say, in the node's thread.
+    # Handlers for incoming broadcasts. These run in the node's thread.
 
-    def _hear(self, event: UserEvent | UserEventsLost) -> None:
+    def _on_broadcast(self, event: UserEvent | UserEventsLost) -> None:
         if isinstance(event, UserEventsLost):
-            log.warning("messages of channels may be lost: %s broadcasts are", event.missed)
+            log.warning("channel messages may have been lost: missed %s broadcasts", event.missed)
             for channel in self._boxes.channels():
                 if "!" not in channel:
-                    self._answer("", "offer" if self._boxes.holds(channel) else "anyone", channel)
+                    self._broadcast_from_node(
+                        "", "offer" if self._boxes.has_messages(channel) else "anyone", channel
+                    )
             return
         match event.payload:
-            case [str(sender), str(to), *words] if sender != self.name and to in ("", self.name):
-                self._take(sender, words)
+            case [str(sender), str(to), *fields] if sender != self.name and to in ("", self.name):
+                self._handle_command(sender, fields)
 
-    def _take(self, sender: str, words: list[Any]) -> None:
-        """Take in what another process says; what only later versions say is passed over."""
-        match words:
-            case ["part", bytes(number), int(place), int(total), bytes(data)]:
-                if whole := self._assembly.add(number, place, total, data):
-                    self._take(sender, whole)
+    def _handle_command(self, sender: str, fields: list[Any]) -> None:
+        """Handle a command from another process. Unknown commands from newer releases are
+        ignored.
+        """
+        match fields:
+            case ["part", bytes(message_id), int(index), int(total), bytes(data)]:
+                if reassembled := self._reassembler.add(message_id, index, total, data):
+                    self._handle_command(sender, reassembled)
             case ["letter", str(channel), float(seconds), bytes(data)]:
                 capacity = self._layer.get_capacity(channel)
-                if self._boxes.put(channel, self._letter(data, seconds), capacity) is Put.FULL:
-                    self._say_full(channel)
-                    self._remember(self._told_full, channel, None)
-                    self._answer("", "full", channel)
+                if (
+                    self._boxes.put(channel, self._with_expiry(data, seconds), capacity)
+                    is PutResult.FULL
+                ):
+                    self._warn_dropped(channel)
+                    self._set_bounded(self._reported_full, channel, None)
+                    self._broadcast_from_node("", "full", channel)
             case ["group", str(group), float(seconds), bytes(data)]:
-                for channel in self._deliver(group, self._letter(data, seconds)):
-                    self._answer("", "offer", channel)
-            case ["add" | "discard" as what, str(group), str(channel)]:
-                self._change_group(what, group, channel)
+                for channel in self._deliver(group, self._with_expiry(data, seconds)):
+                    self._broadcast_from_node("", "offer", channel)
+            case ["add" | "discard" as action, str(group), str(channel)]:
+                self._change_group(action, group, channel)
             case ["anyone", str(channel)]:
-                if self._boxes.holds(channel):
-                    self._answer(sender, "offer", channel)
+                if self._boxes.has_messages(channel):
+                    self._broadcast_from_node(sender, "offer", channel)
             case ["offer", str(channel)]:
                 with self._lock:
                     if channel in self._offers:
                         self._offers[channel][sender] = time.monotonic() + self._layer.expiry
-                self._ask(channel)
+                self._request_message(channel)
             case ["ask", str(channel)]:
-                letter = self._boxes.take(channel)
-                if letter is None:
-                    self._answer(sender, "none", channel)
+                queued = self._boxes.take(channel)
+                if queued is None:
+                    self._broadcast_from_node(sender, "none", channel)
                 else:
-                    seconds = letter.ends - time.monotonic()
-                    self._answer(sender, "given", channel, seconds, letter.data)
-                    if not self._boxes.holds(channel):
-                        self._answer("", "none", channel)
+                    seconds = queued.expires_at - time.monotonic()
+                    self._broadcast_from_node(sender, "given", channel, seconds, queued.data)
+                    if not self._boxes.has_messages(channel):
+                        self._broadcast_from_node("", "none", channel)
             case ["given", str(channel), float(seconds), bytes(data)]:
-                self._asked.pop(channel, None)
-                # We asked for it, so there is room. The task that waited may have given up.
-                if self._boxes.put(channel, self._letter(data, seconds), inf) is not Put.TAKEN:
-                    self._answer("", "offer", channel)
-                self._ask(channel)
+                self._requested_at.pop(channel, None)
+                # This process requested the message, so the capacity does not apply. Offer it again
+                # if the waiting task has been cancelled.
+                if (
+                    self._boxes.put(channel, self._with_expiry(data, seconds), inf)
+                    is not PutResult.TAKEN
+                ):
+                    self._broadcast_from_node("", "offer", channel)
+                self._request_message(channel)
             case ["none", str(channel)]:
                 with self._lock:
                     self._offers.get(channel, {}).pop(sender, None)
-                self._asked.pop(channel, None)
-                self._ask(channel)
+                self._requested_at.pop(channel, None)
+                self._request_message(channel)
             case ["full", str(channel)]:
-                self._remember(self._full, channel, time.monotonic() + self._layer.expiry)
+                self._set_bounded(self._full, channel, time.monotonic() + self._layer.expiry)
             case ["free", str(channel)]:
                 self._full.pop(channel, None)
             case ["flush"]:
                 self._clear()
 
-    def _ask(self, channel: str) -> None:
-        """Ask for a message, if a task waits for one."""
-        if self._boxes.is_awaited(channel):
-            asked = self._whom_to_ask(channel)
-            if asked is not None:
-                self._answer(asked, "ask", channel)
+    def _request_message(self, channel: str) -> None:
+        """Request a message from another process if a local task is waiting on `channel`."""
+        if self._boxes.has_waiters(channel):
+            source = self._pick_source(channel)
+            if source is not None:
+                self._broadcast_from_node(source, "ask", channel)
 
 
 def _owner(channel: str) -> str:
-    """The name of the process that a channel belongs to; empty for one of no process."""
+    """Return the name of the router that owns `channel`, or "" for a work queue."""
     head, mark, _ = channel.partition("!")
     return head.rpartition(".")[2] if mark else ""
 
 
-class Letter(NamedTuple):
-    """A message as bytes, and when it ends, by the monotonic clock."""
+class QueuedMessage(NamedTuple):
+    """An encoded message and its expiry time on the monotonic clock."""
 
-    ends: float
+    expires_at: float
     data: bytes
 
 
-class Put(Enum):
-    """What became of a message."""
+class PutResult(Enum):
+    """The outcome of queueing a message."""
 
-    FULL = "there was no room for it"
-    TAKEN = "a task was woken, and takes it"
-    FIRST = "it waits, and no other message does"
-    BEHIND = "it waits behind others"
+    FULL = "rejected because the channel is full"
+    TAKEN = "queued, and a waiting task was woken"
+    FIRST = "queued in an empty channel"
+    BEHIND = "queued behind other messages"
 
 
 Waiter = tuple[asyncio.AbstractEventLoop, "asyncio.Future[None]"]
@@ -454,60 +502,60 @@ Waiter = tuple[asyncio.AbstractEventLoop, "asyncio.Future[None]"]
 
 @dataclass(slots=True)
 class Mailbox:
-    """One channel."""
+    """The queued messages and waiting tasks of one channel."""
 
-    letters: deque[Letter] = field(default_factory=deque)
+    messages: deque[QueuedMessage] = field(default_factory=deque)
     waiters: deque[Waiter] = field(default_factory=deque)
 
 
 class Mailboxes:
-    """All channels in which something waits in this process; `neglected` gets each whose next
-    message has ended.
+    """The local channels that have queued messages or waiting tasks.
 
-    Any thread may put messages in, and tasks of any event loop may take them out. Each message goes
-    to one task, in order. What is bounded is the number of messages in a channel; a message ends
-    when its time is over.
+    Any thread may add messages, and tasks on any event loop may take them. Each message goes to one
+    task, in order. Channels have a bounded length, and messages expire. `on_expired` is called with
+    the channel name whenever a message expires unread.
     """
 
-    def __init__(self, neglected: Callable[[str], None]) -> None:
-        self._neglected = neglected
+    def __init__(self, on_expired: Callable[[str], None]) -> None:
+        self._on_expired = on_expired
         self._lock = Lock()
         self._boxes: dict[str, Mailbox] = {}
 
-    def put(self, channel: str, letter: Letter, capacity: float) -> Put:
-        """Add a message, and wake a task that waits for it."""
+    def put(self, channel: str, queued: QueuedMessage, capacity: float) -> PutResult:
+        """Queue a message and wake one waiting task."""
         with self._lock:
-            for other in list(islice(self._boxes, 2)):  # perhaps nothing receives there any more
+            # Sweep two channels per call, so that abandoned channels are eventually freed.
+            for other in list(islice(self._boxes, 2)):
                 self._boxes[other] = old = self._boxes.pop(other)
-                self._drop_ended(other, old)
-                self._tidy(other, old)
+                self._drop_expired(other, old)
+                self._remove_if_idle(other, old)
             box = self._boxes.setdefault(channel, Mailbox())
-            self._drop_ended(channel, box)
-            if len(box.letters) >= capacity:
-                return Put.FULL
-            box.letters.append(letter)
+            self._drop_expired(channel, box)
+            if len(box.messages) >= capacity:
+                return PutResult.FULL
+            box.messages.append(queued)
             if self._wake(box):
-                return Put.TAKEN
-            return Put.FIRST if len(box.letters) == 1 else Put.BEHIND
+                return PutResult.TAKEN
+            return PutResult.FIRST if len(box.messages) == 1 else PutResult.BEHIND
 
-    def take(self, channel: str) -> Letter | None:
-        """The next message, if there is one."""
+    def take(self, channel: str) -> QueuedMessage | None:
+        """Remove and return the next message, or return None if the channel is empty."""
         with self._lock:
             box = self._boxes.get(channel)
             if box is None:
                 return None
-            self._drop_ended(channel, box)
-            letter = box.letters.popleft() if box.letters else None
-            self._tidy(channel, box)
-            return letter
+            self._drop_expired(channel, box)
+            queued = box.messages.popleft() if box.messages else None
+            self._remove_if_idle(channel, box)
+            return queued
 
     async def wait(self, channel: str) -> None:
-        """Return when there may be a message."""
+        """Wait until a message may be available on `channel`."""
         loop = asyncio.get_running_loop()
         waiter = (loop, loop.create_future())
         with self._lock:
             box = self._boxes.setdefault(channel, Mailbox())
-            if box.letters:
+            if box.messages:
                 return
             box.waiters.append(waiter)
         try:
@@ -516,30 +564,31 @@ class Mailboxes:
             with self._lock:
                 if waiter in box.waiters:
                     box.waiters.remove(waiter)
-                    self._tidy(channel, box)
+                    self._remove_if_idle(channel, box)
 
-    def is_left(self, channel: str) -> bool:
-        """Whether a message is left that no task here takes. A task that was woken and gives up has
-        to call this: it wakes the next.
+    def forward_wakeup(self, channel: str) -> bool:
+        """Wake the next waiter, and return True if a message remains with no task to take it.
+
+        A cancelled receiver must call this, because it may have consumed a wakeup.
         """
         with self._lock:
             box = self._boxes.get(channel)
-            return box is not None and bool(box.letters) and not self._wake(box)
+            return box is not None and bool(box.messages) and not self._wake(box)
 
-    def holds(self, channel: str) -> bool:
-        """Whether messages wait here."""
+    def has_messages(self, channel: str) -> bool:
+        """Return whether `channel` has queued messages."""
         with self._lock:
             box = self._boxes.get(channel)
-            return box is not None and bool(box.letters)
+            return box is not None and bool(box.messages)
 
-    def is_awaited(self, channel: str) -> bool:
-        """Whether a task waits here."""
+    def has_waiters(self, channel: str) -> bool:
+        """Return whether a local task is waiting on `channel`."""
         with self._lock:
             box = self._boxes.get(channel)
             return box is not None and bool(box.waiters)
 
     def channels(self) -> list[str]:
-        """All channels in which messages or tasks wait."""
+        """Return the channels that have queued messages or waiting tasks."""
         with self._lock:
             return list(self._boxes)
 
@@ -547,25 +596,26 @@ class Mailboxes:
         """Drop all messages."""
         with self._lock:
             for channel, box in list(self._boxes.items()):
-                box.letters.clear()
-                self._tidy(channel, box)
+                box.messages.clear()
+                self._remove_if_idle(channel, box)
 
     def _wake(self, box: Mailbox) -> bool:
         while box.waiters:
             loop, future = box.waiters.popleft()
-            with suppress(RuntimeError):  # that loop is closed
+            # RuntimeError means that the waiter's event loop is closed.
+            with suppress(RuntimeError):
                 loop.call_soon_threadsafe(_finish, future)
                 return True
         return False
 
-    def _drop_ended(self, channel: str, box: Mailbox) -> None:
+    def _drop_expired(self, channel: str, box: Mailbox) -> None:
         now = time.monotonic()
-        while box.letters and box.letters[0].ends <= now:
-            box.letters.popleft()
-            self._neglected(channel)
+        while box.messages and box.messages[0].expires_at <= now:
+            box.messages.popleft()
+            self._on_expired(channel)
 
-    def _tidy(self, channel: str, box: Mailbox) -> None:
-        if not box.letters and not box.waiters and self._boxes.get(channel) is box:
+    def _remove_if_idle(self, channel: str, box: Mailbox) -> None:
+        if not box.messages and not box.waiters and self._boxes.get(channel) is box:
             del self._boxes[channel]
 
 

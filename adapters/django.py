@@ -1,18 +1,17 @@
-"""The cache of a Django site in the memory of its processes, which all hold the same values.
+"""A Django cache backend that replicates values in memory across the site's processes.
 
     CACHES = {"default": {"BACKEND": "coterie.adapters.django.CoterieCache"}}
 
-It takes the settings that Django's own back ends have: `LOCATION` is the name of the cache, so two
-sites or two caches of a site can have one each. `MAX_ENTRIES` is 10,000 unless it is set.
+The backend accepts the same settings as Django's built-in backends. `LOCATION` names the cache,
+which keeps different sites or caches separate. `MAX_ENTRIES` defaults to 10,000. Three more
+`OPTIONS` are available:
 
-With `"OPTIONS": {"WAIT": True}`, a write returns when the other processes have it. Django's own
-session engine `cache` needs that, because the next request may go to another process.
-
-With `"OPTIONS": {"AGENT": "unix:/run/coterie/agent.sock"}`, the agent of the machine has the values
-for all processes, and these start no node. What they pickle is signed with `SECRET_KEY`.
-
-With `"OPTIONS": {"SHARDED": True}`, a few processes have each value, and not all. Then
-`MAX_ENTRIES` is no limit.
+* `"WAIT": True` blocks each write until the other processes have received it. Django's `cache`
+  session engine needs this, because the next request may go to another process.
+* `"AGENT": "unix:/run/coterie/agent.sock"` stores the values in the host's agent, so the workers
+  start no node. Pickles are signed with `SECRET_KEY`.
+* `"SHARDED": True` stores each value on a few processes instead of on all of them. `MAX_ENTRIES`
+  does not apply to a sharded cache.
 """
 
 from __future__ import annotations
@@ -24,34 +23,34 @@ from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from coterie.adapters.serialization import SignedPickles
-from coterie.adapters.shared_values import VALUES_MAX, SharedValues
+from coterie.adapters.shared_values import DEFAULT_MAX_VALUES, SharedValues
 from coterie.node.pickle_policy import DJANGO
 
 
 class CoterieCache(BaseCache):
-    """A cache back end of Django."""
+    """A replicated cache backend for Django."""
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
         super().__init__(params)
         options, name = params.get("OPTIONS", {}), f"{DJANGO} {location}".strip()
         agent = options.get("AGENT")
         self._wait = bool(options.get("WAIT", False))
-        chosen = "MAX_ENTRIES" in options or "max_entries" in params
+        has_max_entries = "MAX_ENTRIES" in options or "max_entries" in params
         self._values = SharedValues(
             name,
-            size=self._max_entries if chosen else VALUES_MAX,
+            size=self._max_entries if has_max_entries else DEFAULT_MAX_VALUES,
             cull=self._cull_frequency,
             agent=agent,
-            objects=None if agent is None else SignedPickles(name, _secrets),
+            serializer=None if agent is None else SignedPickles(name, _secrets),
             sharded=bool(options.get("SHARDED", False)),
         )
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        """The value of a key."""
+        """Return the value of `key`, or `default` if it is missing."""
         return self._values.get(self.make_and_validate_key(key, version), default)
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        """Whether a key has a value."""
+        """Return whether `key` has a value."""
         return self._values.has(self.make_and_validate_key(key, version))
 
     def set(
@@ -61,9 +60,9 @@ class CoterieCache(BaseCache):
         timeout: float | None = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> None:
-        """Set the value of a key."""
+        """Store `value` under `key` for `timeout` seconds."""
         self._values.put(self.make_and_validate_key(key, version), value, self._ttl(timeout))
-        self._pass_on()
+        self._wait_if_configured()
 
     def add(
         self,
@@ -72,46 +71,50 @@ class CoterieCache(BaseCache):
         timeout: float | None = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> bool:
-        """Set the value of a key that has none here; whether it had none."""
+        """Store `value` unless `key` exists locally, and return whether it was stored."""
         key = self.make_and_validate_key(key, version)
         added = self._values.add(key, value, self._ttl(timeout))
-        self._pass_on()
+        self._wait_if_configured()
         return added
 
     def touch(
         self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        """Let a value live for that many seconds from now; False when there is none."""
+        """Reset the TTL of `key` to `timeout` seconds, and return whether the key exists."""
         touched = self._values.touch(self.make_and_validate_key(key, version), self._ttl(timeout))
-        self._pass_on()
+        self._wait_if_configured()
         return touched
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        """Add to a number. `ValueError` when there is none."""
+        """Add `delta` to the value of `key` and return the new value.
+
+        Raises:
+            ValueError: The key does not exist.
+        """
         try:
             total = self._values.increase(self.make_and_validate_key(key, version), delta)
         except KeyError:
             raise ValueError(f"Key {key!r} not found") from None
-        self._pass_on()
+        self._wait_if_configured()
         return total
 
     def delete(self, key: Any, version: int | None = None) -> bool:
-        """Delete a value; whether there was one."""
+        """Delete `key` and return whether it existed."""
         deleted = self._values.delete(self.make_and_validate_key(key, version))
-        self._pass_on()
+        self._wait_if_configured()
         return deleted
 
     def clear(self) -> None:
-        """Delete all values, of all versions and prefixes."""
+        """Delete all values, regardless of version and key prefix."""
         self._values.clear()
-        self._pass_on()
+        self._wait_if_configured()
 
-    def _pass_on(self) -> None:
+    def _wait_if_configured(self) -> None:
         if self._wait:
             self._values.pass_on()
 
     def _ttl(self, timeout: float | None) -> float | None:
-        """The seconds that a value lives; None for ever."""
+        """Convert a Django timeout to a TTL in seconds. None means no expiry."""
         return self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
 
 

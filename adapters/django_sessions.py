@@ -1,11 +1,12 @@
-"""The sessions of a Django site in the memory of its processes, without a database or a server.
+"""A Django session engine that replicates sessions in memory and needs no database or server.
 
     SESSION_ENGINE = "coterie.adapters.django_sessions"
 
-A change is saved when the other processes have it: the next request may go to any of them.
+Saving a session waits until the other processes have received the change, because the next request
+may go to any of them.
 
-A session that was deleted, as by a logout, does not come back, also when another process saves it
-at the same time, or was cut off meanwhile for up to a day.
+A deleted session, for example after a logout, is not resurrected. This holds even if another
+process saves the session concurrently or was partitioned for up to a day.
 """
 
 from __future__ import annotations
@@ -19,25 +20,28 @@ from coterie.crdt import LWWMap
 from coterie.crdt.expiry import TTL_MAX
 
 SESSIONS = "django sessions"
-"""The map with the data of each session, signed and compressed as in Django's database."""
+"""Name of the map of session data, signed and compressed as in Django's database backend."""
 
 DELETED = "django sessions (deleted)"
-"""The map with the keys of deleted sessions."""
+"""Name of the map of tombstones for deleted sessions."""
 
 DELETED_SECONDS = 24 * 3600
-"""Seconds for which a deleted session is known: members that were cut off find each other by
-themselves for as long."""
+"""TTL of a tombstone. It matches the period during which partitioned members reconnect
+automatically.
+"""
 
 
 class SessionStore(SessionBase):
     """The session of one user."""
 
     def exists(self, session_key: str | None) -> bool:
-        """Whether there is such a session."""
+        """Return whether a session with `session_key` exists."""
         return _find(session_key) is not None
 
     def load(self) -> dict[str, Any]:
-        """The data of this session; empty, and without a key, when it is over."""
+        """Return the session data. If the session is gone, reset the key and return an empty
+        dict.
+        """
         data = _find(self.session_key)
         if data is None:
             self._session_key = None
@@ -46,7 +50,7 @@ class SessionStore(SessionBase):
         return found
 
     def create(self) -> None:
-        """Begin a session."""
+        """Create an empty session with a new, unique key."""
         while True:
             self._session_key = self._get_new_session_key()
             try:
@@ -56,23 +60,28 @@ class SessionStore(SessionBase):
             self.modified = True
             return
 
-    def save(self, must_create: bool = False) -> None:  # as Django calls it
-        """Save the data. `UpdateError` when the session was deleted meanwhile."""
+    def save(self, must_create: bool = False) -> None:
+        """Save the session data and wait for it to replicate.
+
+        Raises:
+            CreateError: `must_create` is set and the session already exists.
+            UpdateError: The session was deleted after it was loaded.
+        """
         if self.session_key is None:
             self.create()
             return
         data = self.encode(self._get_session(no_load=must_create))
         if self.exists(self.session_key) is must_create:
             raise CreateError if must_create else UpdateError
-        life = min(self.get_expiry_age(), TTL_MAX)
-        if life > 0:
-            _sessions().put(self.session_key, data, ttl=life)
+        ttl = min(self.get_expiry_age(), TTL_MAX)
+        if ttl > 0:
+            _sessions().put(self.session_key, data, ttl=ttl)
         else:
             self.delete()
         pass_on()
 
     def delete(self, session_key: str | None = None) -> None:
-        """End a session: this one, or that of a key."""
+        """Delete the session with `session_key`, which defaults to the current session."""
         key = session_key or self.session_key
         if key and key in _sessions():
             _deleted().put(key, None, ttl=DELETED_SECONDS)
@@ -81,7 +90,7 @@ class SessionStore(SessionBase):
 
     @classmethod
     def clear_expired(cls) -> None:
-        """Do nothing: sessions end by themselves."""
+        """Do nothing, because sessions expire automatically."""
 
 
 def _sessions() -> LWWMap:
@@ -93,9 +102,10 @@ def _deleted() -> LWWMap:
 
 
 def _find(key: str | None) -> str | None:
-    """The data of a session that is not over."""
+    """Return the encoded data of a session, or None if it is missing, expired or deleted."""
     data = _sessions().get(key) if key else None
     return data if type(data) is str and key not in _deleted() else None
 
 
-shared_node()  # as Django starts, and not with the first request: each worker has to hold the data
+# Start the node when Django starts, so that even a worker with no requests holds a replica.
+shared_node()

@@ -1,11 +1,11 @@
-"""A storage for `limits`, and so for Flask-Limiter and slowapi, in the memory of the workers.
+"""Rate limit storage for `limits`, Flask-Limiter and slowapi, kept in the workers' memory.
 
     from coterie.adapters.limits import STORAGE
-
     Limiter(get_remote_address, app=app, storage_uri=STORAGE)
 
-All workers count together, without a server. The text `"coterie://"` does the same once this module
-was imported. `EXACT` never lets more through, and asks other workers when it has to.
+All workers share their counters without a server. Once this module has been imported, the literal
+URI `"coterie://"` works too. The `EXACT` storage never exceeds a limit, and contacts other workers
+when it needs more quota.
 """
 
 from __future__ import annotations
@@ -30,125 +30,136 @@ STORAGE = "coterie://"
 EXACT = "coterie+exact://"
 
 RESETS = "limits resets"
-"""The counter of the resets: each sets all counts back to zero."""
+"""Name of the counter of resets. Its value prefixes every key, so an increment clears all
+limits.
+"""
 
-EXPIRIES = 4096
-"""The keys of which a process remembers how long they last, where they do not say it themselves."""
+MAX_CACHED_KEYS = 4096
+"""Maximum number of keys whose window length a process caches."""
 
 
 class SharedStorage(Storage):
-    """What the storages have in common: the counts are in the workers themselves."""
+    """Base class of the storages that keep their counters in the workers."""
 
-    def __init__(
-        self, uri: str | None = None, wrap_exceptions: bool = False, **_: Any
-    ) -> None:  # as `limits` calls it
+    def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **_: Any) -> None:
         scheme, _sign, rest = (uri or "").partition("://")
-        if rest:  # an address or a name, as storages with a server have it: nothing would follow it
-            what = f"{uri!r} names {rest!r}, and this storage is in the workers themselves"
-            remedy = f"{scheme}:// alone, and coterie.adapters.use(node) for a node with settings"
-            raise ConfigurationError(f"{what}; try: {remedy}")
+        # Reject an address or name, as used by server-based storages, instead of ignoring it.
+        if rest:
+            problem = (
+                f"invalid storage URI {uri!r}: an in-process storage takes no address, got {rest!r}"
+            )
+            remedy = (
+                f"use {scheme}:// alone, and configure the node with coterie.adapters.use(node)"
+            )
+            raise ConfigurationError(f"{problem}; try: {remedy}")
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
 
     @property
     def base_exceptions(self) -> type[Exception]:
-        """What a node raises."""
+        """The base class of the exceptions that a node raises."""
         return NodeError
 
     def check(self) -> bool:
-        """Whether the node runs."""
+        """Return whether the node is running."""
         return shared_node().phase == "running"
 
 
 class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
-    """Counts of all workers together, for the strategies fixed-window and sliding-window-counter.
+    """Shared counters for the fixed-window and sliding-window-counter strategies.
 
-    Windows are parts of the wall clock, at all workers the same ones.
+    Windows are aligned to the wall clock, so all workers use the same windows.
     """
 
-    STORAGE_SCHEME = ["coterie"]  # noqa: RUF012  # as `limits` declares it
+    STORAGE_SCHEME = ["coterie"]  # noqa: RUF012
 
-    def __init__(
-        self, uri: str | None = None, wrap_exceptions: bool = False, **_: Any
-    ) -> None:  # as `limits` calls it
+    def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **_: Any) -> None:
         super().__init__(uri, wrap_exceptions)
         self._expiries: dict[str, int] = {}
 
-    # The fixed window.
+    # Fixed-window strategy.
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        """Count a use, admitted or not, and return the count of all workers."""
+        """Count `amount` hits, whether admitted or not, and return the total across all workers."""
         if limit_of(key) is None:
             self._expiries[key] = expiry
-            if len(self._expiries) > EXPIRIES:
+            if len(self._expiries) > MAX_CACHED_KEYS:
                 del self._expiries[next(iter(self._expiries))]
-        limiter, uses = _limiter("fixed", expiry), _uses(amount)
-        return limiter.count(_name(key), uses) if uses else limiter.counted(_name(key))[0]
+        limiter, hits = _limiter("fixed", expiry), _hit_count(amount)
+        return (
+            limiter.count(_limiter_key(key), hits)
+            if hits
+            else limiter.counted(_limiter_key(key))[0]
+        )
 
     def get(self, key: str) -> int:
-        """The count of all workers."""
+        """Return the count for `key` across all workers."""
         expiry = self._expiry(key)
-        return _limiter("fixed", expiry).counted(_name(key))[0] if expiry else 0
+        return _limiter("fixed", expiry).counted(_limiter_key(key))[0] if expiry else 0
 
     def get_expiry(self, key: str) -> float:
-        """When the count starts again, in seconds since 1970; now, if nothing is counted."""
+        """Return the Unix time at which the count resets, or the current time if the count is 0."""
         expiry = self._expiry(key)
         return _limiter("fixed", expiry).reset_at() if expiry and self.get(key) else time.time()
 
     def clear(self, key: str) -> None:
-        """Reset the count of a key, at all workers."""
+        """Reset the count for `key` on all workers."""
         expiry = self._expiry(key)
         if expiry:
-            _limiter("fixed", expiry).reset(_name(key))
+            _limiter("fixed", expiry).reset(_limiter_key(key))
 
     def reset(self) -> None:
-        """Reset all counts, at all workers."""
+        """Reset all counts on all workers."""
         _resets(shared_node()).increment()
 
     def _expiry(self, key: str) -> int:
-        """The length of the windows of a key; 0 when it is not known."""
+        """Return the window length for `key` in seconds, or 0 if it is unknown."""
         limit = limit_of(key)
         return self._expiries.get(key, 0) if limit is None else limit[1]
 
-    # The sliding window: what is left of the last window counts in part.
+    # Sliding-window strategy. The previous window is weighted by how much of it still overlaps.
 
     def acquire_sliding_window_entry(
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
-        """Whether there is room for one more use; then it is counted."""
+        """Count `amount` hits if they fit within `limit`, and return whether they were admitted."""
         before, left, count, _ = self.get_sliding_window(key, expiry)
-        per, uses = _window(expiry), _uses(amount)
-        room = min(RATE_MAX, limit - floor(before * left / per))
-        if not uses:
-            return count <= room
-        if room < uses:
+        per, hits = _window(expiry), _hit_count(amount)
+        capacity = min(RATE_MAX, limit - floor(before * left / per))
+        if not hits:
+            return count <= capacity
+        if capacity < hits:
             return False
-        return shared_node().limiter("limits sliding", rate=room, per=per).hit(_name(key), uses)
+        return (
+            shared_node()
+            .limiter("limits sliding", rate=capacity, per=per)
+            .hit(_limiter_key(key), hits)
+        )
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        """The count of the last window and how long it still matters, and the same of this one."""
+        """Return the count and TTL of the previous window, then the count and TTL of the
+        current.
+        """
         limiter = _limiter("sliding", expiry)
-        count, before = limiter.counted(_name(key))
+        count, before = limiter.counted(_limiter_key(key))
         left = max(0.0, limiter.reset_at() - time.time())
         return before, left, count, left + expiry
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        """Reset the count of a key, at all workers."""
-        _limiter("sliding", expiry).reset(_name(key))
+        """Reset the sliding-window count for `key` on all workers."""
+        _limiter("sliding", expiry).reset(_limiter_key(key))
 
 
 class ExactStorage(SharedStorage):
-    """A limit that no partition and no crash makes the workers exceed, for fixed windows.
+    """Fixed-window limits that are never exceeded, even during partitions and crashes.
 
-    The node needs the names of all workers in `Config.expected`; one without them is refused here,
-    if it was given to `use` before. A hit may have to ask other workers. `test` and the remaining
-    number know the part of this worker alone.
+    The node must list all workers in `Config.expected`. If a node without that setting was already
+    passed to `use`, the constructor raises `ConfigurationError`. A hit may block while it requests
+    quota from other workers. `test` and the remaining count reflect only this worker's quota.
     """
 
-    STORAGE_SCHEME = ["coterie+exact"]  # noqa: RUF012  # as `limits` declares it
+    STORAGE_SCHEME = ["coterie+exact"]  # noqa: RUF012
 
-    def __init__(
-        self, uri: str | None = None, wrap_exceptions: bool = False, **_: Any
-    ) -> None:  # as `limits` calls it
+    def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **_: Any) -> None:
         super().__init__(uri, wrap_exceptions)
         if (node := given_node()) is not None:
             try:
@@ -157,36 +168,40 @@ class ExactStorage(SharedStorage):
                 raise ConfigurationError(str(error)) from None
 
     def check(self) -> bool:
-        """Whether the node runs."""
+        """Return whether the node is running."""
         return _blocking(shared_node()).phase == "running"
 
-    def incr(self, key: str, expiry: int, amount: int = 1) -> int:  # noqa: ARG002  # as `limits` calls it
-        """Use the limit, and return a number above it when it is reached."""
-        rate, uses = _item(key)[0], _uses(amount)
-        admitted = not uses or (rate > 0 and _exact(key).hit(_short(key), uses))
+    def incr(self, key: str, expiry: int, amount: int = 1) -> int:  # noqa: ARG002
+        """Consume `amount` of the quota. Return a count above the limit if the hit is rejected."""
+        rate, hits = _require_limit(key)[0], _hit_count(amount)
+        admitted = not hits or (rate > 0 and _exact_limiter(key).hit(_shorten(key), hits))
         return self.get(key) if admitted else rate + 1
 
     def get(self, key: str) -> int:
-        """How much of the limit this worker cannot use without asking others."""
-        rate = _item(key)[0]
-        return rate and rate - _exact(key).remaining(_short(key))
+        """Return the limit minus the quota that this worker can use without contacting others."""
+        rate = _require_limit(key)[0]
+        return rate and rate - _exact_limiter(key).remaining(_shorten(key))
 
     def get_expiry(self, key: str) -> float:
-        """When the next window begins, in seconds since 1970."""
-        return _exact(key).reset_at()
+        """Return the Unix time at which the next window begins."""
+        return _exact_limiter(key).reset_at()
 
     def reset(self) -> None:
-        """Refused: what was used stays so."""
-        raise NotImplementedError("an exact limit is not reset before its window ends")
+        """Raise `NotImplementedError`, because consumed quota cannot be returned."""
+        raise NotImplementedError("cannot reset an exact limit before its window ends")
 
     def clear(self, key: str) -> None:
-        """Refused: what was used stays so."""
-        raise NotImplementedError("an exact limit is not reset before its window ends")
+        """Raise `NotImplementedError`, because consumed quota cannot be returned."""
+        raise NotImplementedError("cannot reset an exact limit before its window ends")
 
 
-@lru_cache(EXPIRIES)
+@lru_cache(MAX_CACHED_KEYS)
 def limit_of(key: str) -> tuple[int, int] | None:
-    """How often, and in how many seconds: a key that `limits` made for an item ends with it."""
+    """Parse the rate and the window length in seconds from the end of a `limits` key.
+
+    Returns:
+        `(rate, seconds)`, or None if `key` was not generated from a rate limit item.
+    """
     _, *numbers, granularity = f"///{key}".rsplit("/", 3)
     if granularity not in GRANULARITIES or not all(map(str.isdecimal, numbers)):
         return None
@@ -194,13 +209,13 @@ def limit_of(key: str) -> tuple[int, int] | None:
     return rate, multiples * GRANULARITIES[granularity].GRANULARITY.seconds
 
 
-def _uses(cost: float) -> int:
-    """What a request costs; programs compute that. 0 counts nothing."""
+def _hit_count(cost: float) -> int:
+    """Round an application-supplied cost up to a non-negative number of hits."""
     return max(0, ceil(cost))
 
 
 def _window(expiry: int) -> int:
-    """The seconds of a window. A longer one than the longest begins anew after that."""
+    """Clamp a window length to the maximum that a limiter supports. Longer windows reset early."""
     return min(expiry, PER_MAX)
 
 
@@ -213,13 +228,13 @@ def _limiter_of(node: SharedNode, kind: str, expiry: int) -> Limiter:
     return node.limiter(f"limits {kind}", rate=1, per=expiry)
 
 
-def _name(key: str) -> str:
-    """The key since the last reset."""
-    return f"{_resets(shared_node()).value} {_short(key)}"
+def _limiter_key(key: str) -> str:
+    """Return the limiter key for `key`, prefixed with the number of resets so far."""
+    return f"{_resets(shared_node()).value} {_shorten(key)}"
 
 
-def _short(key: str) -> str:
-    """The key, or its hash if it is longer than a node takes it: clients choose keys."""
+def _shorten(key: str) -> str:
+    """Return `key`, or its hash if it may be too long for the node. Clients control the keys."""
     if len(key) <= KEY_MAX // 8:
         return key
     return blake2b(key.encode(errors="surrogatepass"), digest_size=32).hexdigest()
@@ -230,17 +245,17 @@ def _resets(node: SharedNode) -> PNCounter:
     return node.counter(RESETS)
 
 
-def _item(key: str) -> tuple[int, int]:
-    """The limit of an item."""
+def _require_limit(key: str) -> tuple[int, int]:
+    """Return the rate and window length encoded in `key`, or raise `ValueError`."""
     limit = limit_of(key)
     if limit is None:
-        raise ValueError(f"an exact limit is for the items of `limits`, and {key!r} is of none")
+        raise ValueError(f"invalid key {key!r}: an exact limit needs the key of a `limits` item")
     return limit
 
 
-def _exact(key: str) -> BlockingExactLimiter:
-    """What keeps the limit of an item."""
-    rate, expiry = _item(key)
+def _exact_limiter(key: str) -> BlockingExactLimiter:
+    """Return the exact limiter that enforces the limit encoded in `key`."""
+    rate, expiry = _require_limit(key)
     rate = min(max(1, rate), RATE_MAX)
     return _blocking(shared_node()).exact_limiter("limits", rate=rate, per=_window(expiry))
 
@@ -249,6 +264,6 @@ def _blocking(node: SharedNode) -> BlockingNode:
     if isinstance(node, BlockingNode):
         return node
     raise NodeError(
-        "an exact limit of this storage blocks, and an AsyncioNode does not",
-        remedy="its own `exact_limiter`, or coterie.adapters.use(BlockingNode(config))",
+        "the exact storage makes blocking calls and cannot use an AsyncioNode",
+        remedy="call the node's `exact_limiter`, or coterie.adapters.use(BlockingNode(config))",
     )

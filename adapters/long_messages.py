@@ -1,7 +1,7 @@
-"""What processes of a channel layer say to each other, where it is longer than one broadcast.
+"""Chunking for channel layer messages that do not fit in one broadcast.
 
-It travels in parts, each a broadcast of its own. These can arrive in any order, and between those
-of others.
+Each chunk is a separate broadcast. Chunks may arrive in any order, interleaved with the chunks of
+other messages.
 """
 
 from __future__ import annotations
@@ -15,56 +15,58 @@ from coterie.crdt import CrdtError
 from coterie.crdt.values import pack, unpack
 from coterie.node.real_clock import monotonic
 
-WHOLE_BYTES = 65 * 1024
-"""The most bytes of a message that is in one broadcast."""
+MAX_UNCHUNKED_BYTES = 65 * 1024
+"""Maximum size of a message that is sent as a single broadcast."""
 
-PART_BYTES = 64 * 1024
-"""The bytes of one part."""
+CHUNK_BYTES = 64 * 1024
 
-BEGUN_BYTES_MAX = 64 * 1024 * 1024
-"""The most bytes of parts that wait for others."""
+MAX_PENDING_BYTES = 64 * 1024 * 1024
+"""Maximum total size of the buffered chunks of incomplete messages."""
 
-BEGUN_SECONDS_MAX = 60.0
-"""The most seconds that they wait: the sender has ended, or a part is lost."""
+REASSEMBLY_TIMEOUT_SECONDS = 60.0
+"""Time after which an incomplete message is dropped: the sender exited or a chunk was lost."""
 
 
-def broadcasts(words: Sequence[Any]) -> Iterator[Sequence[Any]]:
-    """Words of which the last one may be a long message, as one broadcast or several."""
-    if not isinstance(words[-1], bytes) or len(words[-1]) <= WHOLE_BYTES:
-        yield words
+def split_message(fields: Sequence[Any]) -> Iterator[Sequence[Any]]:
+    """Yield the broadcasts for `fields`, chunking them if the last field is a large message."""
+    if not isinstance(fields[-1], bytes) or len(fields[-1]) <= MAX_UNCHUNKED_BYTES:
+        yield fields
         return
-    packed, number = pack(words), token_bytes(8)
-    places = range(0, len(packed), PART_BYTES)
-    for place, start in enumerate(places):
-        yield "part", number, place, len(places), packed[start : start + PART_BYTES]
+    packed, message_id = pack(fields), token_bytes(8)
+    offsets = range(0, len(packed), CHUNK_BYTES)
+    for index, start in enumerate(offsets):
+        yield "part", message_id, index, len(offsets), packed[start : start + CHUNK_BYTES]
 
 
-class Assembly:
-    """Puts the parts of others together."""
+class Reassembler:
+    """Reassembles chunked messages from other processes."""
 
     def __init__(self) -> None:
-        self._begun: dict[bytes, tuple[float, dict[int, bytes]]] = {}
-        """By number: when the first part arrived, and all so far."""
+        self._pending: dict[bytes, tuple[float, dict[int, bytes]]] = {}
+        """For each message ID, the arrival time of the first chunk and the chunks received so
+        far.
+        """
         self._bytes = 0
 
-    def add(self, number: bytes, place: int, total: int, data: bytes) -> list[Any] | None:
-        """Take a part in, and return the words if it was the last one."""
+    def add(self, message_id: bytes, index: int, total: int, data: bytes) -> list[Any] | None:
+        """Store a chunk, and return the decoded fields if it completes the message."""
         now = monotonic()
-        _, parts = self._begun.setdefault(number, (now, {}))
-        if place not in parts:
-            parts[place] = data
+        _, chunks = self._pending.setdefault(message_id, (now, {}))
+        if index not in chunks:
+            chunks[index] = data
             self._bytes += len(data)
-        if len(parts) == total:
-            self._forget(number)
-            with suppress(CrdtError):  # another program said it
-                words = unpack(b"".join(parts[each] for each in sorted(parts)))
-                return words if isinstance(words, list) else None
-        for old, (since, _) in list(self._begun.items()):
-            if self._bytes <= BEGUN_BYTES_MAX and since > now - BEGUN_SECONDS_MAX:
+        if len(chunks) == total:
+            self._discard(message_id)
+            # Ignore undecodable data, which another application may have broadcast.
+            with suppress(CrdtError):
+                fields = unpack(b"".join(chunks[each] for each in sorted(chunks)))
+                return fields if isinstance(fields, list) else None
+        for old, (since, _) in list(self._pending.items()):
+            if self._bytes <= MAX_PENDING_BYTES and since > now - REASSEMBLY_TIMEOUT_SECONDS:
                 break
-            self._forget(old)
+            self._discard(old)
         return None
 
-    def _forget(self, number: bytes) -> None:
-        _, parts = self._begun.pop(number)
-        self._bytes -= sum(map(len, parts.values()))
+    def _discard(self, message_id: bytes) -> None:
+        _, chunks = self._pending.pop(message_id)
+        self._bytes -= sum(map(len, chunks.values()))

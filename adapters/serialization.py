@@ -1,9 +1,9 @@
-"""How the objects of a cache become bytes, and what the bytes that somebody wrote stand for.
+"""Serializers for cached objects, and the rules for when a pickle can be trusted.
 
-To unpickle bytes can run any code, so it has to be known who wrote them. In the maps of members,
-only these can write bytes: `coterie.node.pickle_policy` says how the interfaces of an agent are
-kept from it. In the caches of an agent, whoever reaches it can. So pickles are signed there, and
-without a secret there are none.
+Unpickling can run arbitrary code, so the writer of a pickle must be trusted. Only cluster members
+can write bytes to the cache maps; `coterie.node.pickle_policy` explains how an agent's APIs are
+prevented from doing so. Any client of an agent can write to the agent's own caches, however.
+Pickles stored there are therefore signed, and pickle is not used at all without a secret.
 """
 
 from __future__ import annotations
@@ -20,61 +20,65 @@ import msgpack
 from coterie.node.pickle_policy import is_unpickled
 
 ABSENT: Final = object()
-"""Stands for the value of a key that has none."""
+"""Sentinel for a key that has no usable value."""
 
 SIGNATURE_BYTES = 16
 
 
-class Objects(Protocol):
-    """One way."""
+class Serializer(Protocol):
+    """Converts cached values to and from bytes."""
 
     def pack(self, key: str, value: Any) -> bytes:
-        """The bytes for the value of a key."""
+        """Serialize the `value` to be stored under `key`."""
 
-    def unpack(self, key: str, held: Any) -> Any:
-        """The value that a key has by what is held there, or `ABSENT`."""
+    def unpack(self, key: str, stored: Any) -> Any:
+        """Deserialize the data stored under `key`, or return `ABSENT` if it is unusable."""
 
 
 class Pickles:
-    """Pickles that only members can write. Other data, which anybody may write, stays as it is."""
+    """Unsigned pickles, for maps in which only members can write bytes."""
 
     def __init__(self, name: str) -> None:
-        assert is_unpickled(name, b""), "the interfaces refuse to write pickles under this name"
+        assert is_unpickled(name, b""), "the name must be one that the pickle policy protects"
 
     def pack(self, _: str, value: Any) -> bytes:
-        """The pickle of a value."""
+        """Pickle `value`."""
         return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
-    def unpack(self, _: str, held: Any) -> Any:
-        """What is held, unpickled if it is a pickle."""
-        return pickle.loads(held) if type(held) is bytes else held  # noqa: S301  # see above
+    def unpack(self, _: str, stored: Any) -> Any:
+        """Unpickle bytes. Return any other data unchanged, because any client may have written
+        it.
+        """
+        return pickle.loads(stored) if type(stored) is bytes else stored  # noqa: S301
 
 
 class SignedPickles:
-    """Pickles with a signature, which holds for their cache and key alone."""
+    """Pickles with a signature that is valid only for one cache name and key."""
 
     def __init__(self, name: str, secrets: Callable[[], Sequence[str | bytes]]) -> None:
-        """The first secret signs. Signatures with the others are taken too."""
+        """Sign with the first of `secrets`, and accept signatures made with any of them."""
         self._name = name
         self._secrets = secrets
 
     def pack(self, key: str, value: Any) -> bytes:
-        """The signed pickle of a value."""
+        """Pickle `value` and prepend the signature."""
         data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
         return self._signature(self._secrets()[0], key, data) + data
 
-    def unpack(self, key: str, held: Any) -> Any:
-        """The value, if somebody with a secret wrote it."""
-        if type(held) is bytes:
-            signature, data = held[:SIGNATURE_BYTES], held[SIGNATURE_BYTES:]
+    def unpack(self, key: str, stored: Any) -> Any:
+        """Unpickle `stored` if its signature is valid, and return `ABSENT` otherwise."""
+        if type(stored) is bytes:
+            signature, data = stored[:SIGNATURE_BYTES], stored[SIGNATURE_BYTES:]
             for secret in self._secrets():
                 if compare_digest(signature, self._signature(secret, key, data)):
-                    return pickle.loads(data)  # noqa: S301  # it is ours
+                    return pickle.loads(data)  # noqa: S301
         return ABSENT
 
     def _signature(self, secret: str | bytes, key: str, data: bytes) -> bytes:
-        whole = secret.encode() if isinstance(secret, str) else secret
-        signer = blake2b(digest_size=SIGNATURE_BYTES, key=blake2b(whole).digest(), person=b"cached")
+        secret_bytes = secret.encode() if isinstance(secret, str) else secret
+        signer = blake2b(
+            digest_size=SIGNATURE_BYTES, key=blake2b(secret_bytes).digest(), person=b"cached"
+        )
         for part in (self._name.encode(), key.encode("utf-8", "surrogatepass")):
             signer.update(len(part).to_bytes(8, "big") + part)
         signer.update(data)
@@ -82,35 +86,35 @@ class SignedPickles:
 
 
 class PlainData:
-    """Data that needs no pickle. A `TypeError` names what does."""
+    """A msgpack serializer for data that does not need pickle."""
 
     def pack(self, _: str, value: Any) -> bytes:
-        """The bytes of a value."""
+        """Encode `value`, or raise `TypeError` if it would need pickle."""
         try:
-            data: bytes = msgpack.packb(value, default=_extended, strict_types=True)
+            data: bytes = msgpack.packb(value, default=_encode_extension, strict_types=True)
         except (OverflowError, ValueError, RecursionError) as error:
-            raise TypeError(f"without a `secret`, the cache cannot hold this: {error}") from None
+            raise TypeError(f"cannot cache this value without a `secret`: {error}") from None
         return data
 
-    def unpack(self, _: str, held: Any) -> Any:
-        """The value of these bytes."""
+    def unpack(self, _: str, stored: Any) -> Any:
+        """Decode `stored`, or return `ABSENT` if it is malformed."""
         try:
-            return msgpack.unpackb(held, strict_map_key=False, ext_hook=_from_extended)
+            return msgpack.unpackb(stored, strict_map_key=False, ext_hook=_decode_extension)
         except (TypeError, ValueError, RecursionError, msgpack.UnpackException):
             return ABSENT
 
 
-def _extended(value: Any) -> msgpack.ExtType:
-    """What msgpack itself does not know."""
+def _encode_extension(value: Any) -> msgpack.ExtType:
+    """Encode a tuple, set, frozenset or datetime as a msgpack extension type."""
     if type(value) in (tuple, set, frozenset):
-        number = (tuple, set, frozenset).index(type(value))
-        return msgpack.ExtType(number, PlainData().pack("", [*value]))
+        code = (tuple, set, frozenset).index(type(value))
+        return msgpack.ExtType(code, PlainData().pack("", [*value]))
     if type(value) is dt.datetime and value.tzinfo in (None, dt.UTC):
         return msgpack.ExtType(3, value.isoformat().encode())
-    raise TypeError(f"without a `secret`, the cache cannot hold a {type(value).__name__}")
+    raise TypeError(f"cannot cache a value of type {type(value).__name__} without a `secret`")
 
 
-def _from_extended(number: int, data: bytes) -> Any:
-    if number == 3:
+def _decode_extension(code: int, data: bytes) -> Any:
+    if code == 3:
         return dt.datetime.fromisoformat(data.decode())
-    return (tuple, set, frozenset)[number](PlainData().unpack("", data))
+    return (tuple, set, frozenset)[code](PlainData().unpack("", data))

@@ -1,7 +1,7 @@
-"""The values of a cache at a few of a program's processes: more than one process could hold.
+"""Sharded cache storage, for caches that are too large for a single process.
 
-There is no limit on their number, and two processes that add to a number at the same moment may
-count once.
+Each value is stored on a few processes. The number of values is unlimited. Increments are not
+atomic, so one of two concurrent increments may be lost.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ if TYPE_CHECKING:
     from coterie.node.threaded.blocking import BlockingShardedMap
 
 TTL_MAX = 10 * 366 * 24 * 3600
-"""That of `coterie.crdt.expiry`."""
+"""Maximum TTL in seconds. Must match the limit in `coterie.crdt.expiry`."""
 
 
 class ShardedValues:
-    """The values of one cache: see `ReplicatedCache`."""
+    """The operations of `ReplicatedCache`, implemented on a sharded map."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         shared_node()
 
     def __call__(self, method: str, *arguments: Any) -> Any:
-        """Carry out one of the methods below."""
+        """Call the method named `method` with `arguments`."""
         return getattr(self, method)(*arguments)
 
     @property
@@ -38,10 +38,10 @@ class ShardedValues:
         return node.sharded(self._name)
 
     def get(self, key: str) -> Any:
-        """The value of a key; None also where no member that would know it answers."""
-        return self._held(key)[0]
+        """Return the value of `key`, or None if it is missing or no replica responds."""
+        return self._get_with_ttl(key)[0]
 
-    def _held(self, key: str) -> tuple[Any, float | None]:
+    def _get_with_ttl(self, key: str) -> tuple[Any, float | None]:
         from coterie.node.errors import CopiesUnreachable
 
         ends = dict[Any, float]()
@@ -51,50 +51,50 @@ class ShardedValues:
             return None, None
 
     def put(self, key: str, value: Any, ttl: float | None) -> None:
-        """Set the value of a key, for that many seconds; none if that is not more than 0."""
+        """Store `value` for `ttl` seconds. A `ttl` of 0 or less deletes the key."""
         if ttl is not None and ttl <= 0:
             self._map.delete(key)
         else:
             self._map.put(key, value, None if ttl is None else min(ttl, TTL_MAX))
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
-        """Set the value of a key that has none; whether it had none."""
+        """Store `value` unless `key` exists, and return whether it was stored."""
         if self.get(key) is not None:
             return False
         self.put(key, value, ttl)
         return True
 
     begin = add
-    """Of a number."""
+    """Creating a counter is the same as adding any other value."""
 
-    def replace(self, key: str, former: Any, value: Any) -> bool:
-        """Set the value of a key that has this `former` one; whether it had that."""
-        held, ttl = self._held(key)
-        if held != former:
+    def replace(self, key: str, expected: Any, value: Any) -> bool:
+        """Store `value` if the current value equals `expected`, and return whether it did."""
+        stored, ttl = self._get_with_ttl(key)
+        if stored != expected:
             return False
         self.put(key, value, ttl)
         return True
 
     def touch(self, key: str, ttl: float | None) -> bool:
-        """Let a value live for that many seconds from now; False when there is none."""
-        held = self.get(key)
-        if held is not None:
-            self.put(key, held, ttl)
-        return held is not None
+        """Reset the TTL of `key` to `ttl` seconds, and return whether the key exists."""
+        stored = self.get(key)
+        if stored is not None:
+            self.put(key, stored, ttl)
+        return stored is not None
 
     def increase(self, key: str, by: int) -> int | None:
-        """Add to a number, and return the sum; None when the key has no number."""
-        held, ttl = self._held(key)
-        if type(held) is not int:
+        """Add `by` to an integer and return the sum, or return None if `key` holds no integer."""
+        stored, ttl = self._get_with_ttl(key)
+        if type(stored) is not int:
             return None
-        self.put(key, held + by, ttl)
-        return held + by
+        self.put(key, stored + by, ttl)
+        return stored + by
 
     def delete(self, key: str) -> bool:
-        """Delete the value of a key; whether it had one."""
-        had = self.get(key) is not None
+        """Delete `key` and return whether it existed."""
+        existed = self.get(key) is not None
         self._map.delete(key)
-        return had
+        return existed
 
     def clear(self) -> None:
         """Delete all values."""
@@ -102,4 +102,4 @@ class ShardedValues:
             self._map.delete(entry[0])
 
     def pass_on(self) -> None:
-        """Each write returns when enough processes have it."""
+        """Do nothing, because every sharded write already waits for enough replicas."""

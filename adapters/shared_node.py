@@ -1,4 +1,4 @@
-"""The node of this process that all adapters share."""
+"""The per-process node that all adapters share."""
 
 from __future__ import annotations
 
@@ -10,40 +10,46 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from coterie.node.errors import NodeClosed, SyncTimeout
 
-if TYPE_CHECKING:  # a worker whose agent has the values needs no node
+# Nodes are imported lazily, because a worker that caches in an agent never needs one.
+if TYPE_CHECKING:
     from coterie.node import AsyncioNode, BlockingNode
 
-READY_SECONDS_MAX = 15.0
-"""Limit on the seconds for which the first call waits until the node has the data of the others.
-Without them, a new worker would know no session.
+READY_TIMEOUT_SECONDS = 15.0
+"""Maximum time that the first call waits for the node's initial sync. Without this wait, a new
+worker would not find existing sessions.
 """
 
 READY_POLL_SECONDS = 0.002
-"""Seconds between two looks whether it has."""
 
 ACKNOWLEDGED_SECONDS_MAX = 3.0
-"""Limit on the seconds for which a write waits until the others have it. A member that has crashed
-holds it up until it is suspected, and a busy one until it has the write.
+"""Maximum time that a write waits for acks. A crashed member delays the write until the member is
+suspected, and a busy member until it acks.
 """
 
 MEMBERS_POLL_SECONDS = 0.1
-"""Seconds between two looks which members run."""
+"""Interval at which a waiting write recounts the live members."""
 
 SharedNode: TypeAlias = "BlockingNode | AsyncioNode"
 
 
 class _Shared:
-    """The node, once there is one."""
+    """Process-wide state: the shared node, once it has been set or created."""
 
     node: SharedNode | None = None
     ready: SharedNode | None = None
-    """The same node, when it has the data of the others."""
+    """The same object as `node`, once the wait for its initial sync is over."""
     lock = Lock()
 
 
 def use(node: SharedNode) -> None:
-    """Let all adapters of this process use this node. One that was not started is started by the
-    first call; an `AsyncioNode` has to run already.
+    """Make all adapters in this process use `node`.
+
+    Args:
+        node: A `BlockingNode`, which is started on first use if necessary, or an `AsyncioNode` that
+            is already running.
+
+    Raises:
+        TypeError: `node` is of any other type.
     """
     from coterie.node import AsyncioNode, BlockingNode
 
@@ -53,40 +59,42 @@ def use(node: SharedNode) -> None:
 
 
 def given_node() -> SharedNode | None:
-    """The node that was given to `use`, if there is one yet. It need not run."""
+    """Return the current shared node without starting it, or None if there is none yet."""
     return _Shared.node
 
 
 def shared_node() -> SharedNode:
-    """The node that was given to `use`, or else one that finds the other processes of this program.
+    """Return the node passed to `use`, or start a node that finds the application's other
+    processes.
 
-    Its settings are those of the environment. Without `COTERIE_APPLICATION`, processes that were
-    started in the same directory belong together. A forked process gets a node of its own.
+    The default node reads its settings from the environment. If `COTERIE_APPLICATION` is not set,
+    processes started in the same directory form a cluster. A forked process gets its own node.
     """
     if _Shared.ready is None or _Shared.ready is not _Shared.node:
         with _Shared.lock:
-            _Shared.ready = _started()
+            _Shared.ready = _start_node()
     return _Shared.ready
 
 
 def pass_on() -> None:
-    """Return when the other members that run have what was written here, at the latest after
-    `ACKNOWLEDGED_SECONDS_MAX`: the next request of a visitor may go to any of them. An
-    `AsyncioNode` does not wait.
+    """Wait until all live members have this node's writes.
+
+    A client's next request may go to any member. The wait is limited to `ACKNOWLEDGED_SECONDS_MAX`.
+    With an `AsyncioNode`, this returns immediately.
     """
     from coterie.node import BlockingNode
     from coterie.node.real_clock import monotonic
 
     node = shared_node()
-    end = monotonic() + ACKNOWLEDGED_SECONDS_MAX
-    while isinstance(node, BlockingNode) and monotonic() < end:
+    deadline = monotonic() + ACKNOWLEDGED_SECONDS_MAX
+    while isinstance(node, BlockingNode) and monotonic() < deadline:
         running = sum(member.state == "alive" for member in node.members())
         with suppress(SyncTimeout):
             node.sync(acks=max(1, running), timeout=MEMBERS_POLL_SECONDS)
             return
 
 
-def _started() -> SharedNode:
+def _start_node() -> SharedNode:
     from coterie.node import BlockingNode, Config
     from coterie.node.real_clock import monotonic
 
@@ -96,18 +104,20 @@ def _started() -> SharedNode:
         node = _Shared.node = BlockingNode(Config.load(environ=environ), after_fork="rejoin")
     if isinstance(node, BlockingNode) and node.phase == "new":
         try:
-            node.members()  # in a forked process this starts it
+            # In a forked child, any call restarts the node.
+            node.members()
         except NodeClosed:
             node.start()
-    end = monotonic() + READY_SECONDS_MAX
-    while not node.readiness.ready and monotonic() < end:
+    deadline = monotonic() + READY_TIMEOUT_SECONDS
+    while not node.readiness.ready and monotonic() < deadline:
         time.sleep(READY_POLL_SECONDS)
     return node
 
 
 def _after_fork() -> None:
-    """This is a forked child. Its own node has to get ready, and a thread that is not there may
-    have the lock.
+    """Reset the shared state in a forked child.
+
+    The child's node must sync again, and the lock may be held by a thread that no longer exists.
     """
     _Shared.lock, _Shared.ready = Lock(), None
 

@@ -1,7 +1,7 @@
-"""Python objects under text keys, which all members of a cluster hold: for caches.
+"""Cache storage shared by the Django and cachelib backends: Python objects under string keys.
 
-They are in a `ReplicatedCache` of this process, or of the agent of this machine. There, one copy
-serves all workers, and these start no node.
+Values live in a `ReplicatedCache` in this process, in a sharded map, or in the host's agent. With
+an agent, one replica serves all workers, and the workers start no node.
 """
 
 from __future__ import annotations
@@ -14,146 +14,159 @@ from typing import Any
 
 import msgpack
 
-from coterie.adapters.serialization import ABSENT, Objects, Pickles
+from coterie.adapters.serialization import ABSENT, Pickles, Serializer
 from coterie.adapters.sharded_values import ShardedValues
 from coterie.adapters.shared_node import pass_on, shared_node
 from coterie.agent.client import Client
 
-VALUES_MAX = 10_000
-"""The most values of a cache, unless it is told another number."""
+DEFAULT_MAX_VALUES = 10_000
+"""Default maximum number of values in a cache."""
 
 INTEGERS = range(-(2**63), 2**63)
-"""The numbers that are kept as such."""
+"""Integers in this range are stored unserialized, so that they can be incremented in place."""
 
 
 class SharedValues:
-    """The values of one cache."""
+    """Serializes the values of one cache and forwards operations to the configured storage."""
 
     def __init__(
         self,
         name: str,
-        size: int = VALUES_MAX,
+        size: int = DEFAULT_MAX_VALUES,
         cull: int = 3,
         *,
         agent: str | None = None,
-        objects: Objects | None = None,
+        serializer: Serializer | None = None,
         sharded: bool = False,
     ) -> None:
-        """`agent` is the address of the agent that has them, if one does, and `objects` then says
-        how they become bytes. With `sharded`, each value is at a few processes. `size` and `cull`
-        are those of `ReplicatedCache`.
+        """Open the cache called `name`.
+
+        Args:
+            name: Name of the cache.
+            size: Maximum number of values; see `ReplicatedCache`.
+            cull: Controls how many values are evicted when the cache is full; see
+                `ReplicatedCache`.
+            agent: Address of the agent that stores the values, if any.
+            objects: Serializer for the values. An agent cache must not use the default, which is
+                unsigned pickle.
+            sharded: Store each value on only a few processes.
         """
         if sharded and agent is not None:
-            raise ValueError("a cache is either in the agent of the machine, or sharded")
-        self._do: Callable[..., Any] = (
+            raise ValueError("a cache cannot be both sharded and stored in an agent")
+        self._storage: Callable[..., Any] = (
             ShardedValues(name)
             if sharded
-            else _Here(name, size, cull)
+            else _LocalStorage(name, size, cull)
             if agent is None
-            else _AtAgent(agent, name, size, cull)
+            else _AgentStorage(agent, name, size, cull)
         )
-        self._objects = objects or Pickles(name)
+        self._serializer = serializer or Pickles(name)
 
     def get(self, key: str, default: Any = None) -> Any:
-        """The value of a key."""
-        found = self._unpacked(key, self._do("get", key))
+        """Return the value of `key`, or `default` if it is missing."""
+        found = self._deserialize(key, self._storage("get", key))
         return default if found is ABSENT else found
 
     def has(self, key: str) -> bool:
-        """Whether a key has a value."""
-        return self._unpacked(key, self._do("get", key)) is not ABSENT
+        """Return whether `key` has a value."""
+        return self._deserialize(key, self._storage("get", key)) is not ABSENT
 
     def put(self, key: str, value: Any, ttl: float | None) -> None:
-        """Set the value of a key, for that many seconds; none if that is not more than 0."""
-        self._do("put", key, self._packed(key, value), ttl)
+        """Store `value` for `ttl` seconds. A `ttl` of 0 or less deletes the key."""
+        self._storage("put", key, self._serialize(key, value), ttl)
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
-        """Set the value of a key that has none; whether it had none."""
-        packed = self._packed(key, value)
-        if self._do("add", key, packed, ttl):
+        """Store `value` unless `key` exists, and return whether it was stored."""
+        packed = self._serialize(key, value)
+        if self._storage("add", key, packed, ttl):
             return True
-        held = None if type(self._objects) is Pickles else self._do("get", key)
-        if held is None or self._unpacked(key, held) is not ABSENT:
+        stored = None if type(self._serializer) is Pickles else self._storage("get", key)
+        if stored is None or self._deserialize(key, stored) is not ABSENT:
             return False
-        # What is there counts as absent: it has the signature of a former secret.
-        return bool(self._do("replace", key, held, packed)) and self.touch(key, ttl)
+        # The stored value counts as absent, for example because a retired secret signed it.
+        return bool(self._storage("replace", key, stored, packed)) and self.touch(key, ttl)
 
     def touch(self, key: str, ttl: float | None) -> bool:
-        """Let a value live for that many seconds from now; False when there is none."""
-        touched: bool = self._do("touch", key, ttl)
+        """Reset the TTL of `key` to `ttl` seconds, and return whether the key exists."""
+        touched: bool = self._storage("touch", key, ttl)
         return touched
 
     def begin(self, key: str, by: int, ttl: float | None) -> bool:
-        """Begin a number with 0, and add to it; False when the key has a value."""
-        begun: bool = self._do("begin", key, by, ttl)
+        """Create a counter at 0 and add `by`. Return False if `key` already exists."""
+        begun: bool = self._storage("begin", key, by, ttl)
         return begun
 
     def increase(self, key: str, by: Any) -> Any:
-        """Add to a value, and return the sum; the value ends when it would have. `KeyError` when
-        there is none.
+        """Add `by` to the value of `key` and return the sum. The expiry time is unchanged.
+
+        Raises:
+            KeyError: The key does not exist.
         """
-        total = self._do("increase", key, by) if type(by) is int and by in INTEGERS else None
+        total = self._storage("increase", key, by) if type(by) is int and by in INTEGERS else None
         while total is None:
-            held = self._do("get", key)
-            value = self._unpacked(key, held)
+            stored = self._storage("get", key)
+            value = self._deserialize(key, stored)
             if value is ABSENT:
                 raise KeyError(key)
-            if self._do("replace", key, held, self._packed(key, value + by)):
+            if self._storage("replace", key, stored, self._serialize(key, value + by)):
                 total = value + by
         return total
 
     def delete(self, key: str) -> bool:
-        """Delete the value of a key; whether it had one."""
-        deleted: bool = self._do("delete", key)
+        """Delete `key` and return whether it existed."""
+        deleted: bool = self._storage("delete", key)
         return deleted
 
     def clear(self) -> None:
-        """Delete all values that are known here."""
-        self._do("clear")
+        """Delete all values that this replica has seen."""
+        self._storage("clear")
 
     def pass_on(self) -> None:
-        """Return when the other members have what was written."""
-        self._do("pass_on")
+        """Wait until the other members have received the writes made so far."""
+        self._storage("pass_on")
 
-    def _packed(self, key: str, value: Any) -> bytes | int:
+    def _serialize(self, key: str, value: Any) -> bytes | int:
         if type(value) is int and value in INTEGERS:
             return value
-        return self._objects.pack(key, value)
+        return self._serializer.pack(key, value)
 
-    def _unpacked(self, key: str, held: Any) -> Any:
-        if held is None:
+    def _deserialize(self, key: str, stored: Any) -> Any:
+        if stored is None:
             return ABSENT
-        return held if type(held) is int else self._objects.unpack(key, held)
+        return stored if type(stored) is int else self._serializer.unpack(key, stored)
 
 
-class _Here:
-    """The values in this process."""
+class _LocalStorage:
+    """Storage in this process's own node."""
 
     def __init__(self, name: str, size: int, cull: int) -> None:
         from coterie.node.coordination.replicated_cache import ReplicatedCache
 
         self._values = ReplicatedCache(shared_node, name, size, cull)
-        shared_node()  # not only with the first request: each worker has to hold the data
+        # Start the node now, so that even a worker with no requests holds a replica.
+        shared_node()
 
     def __call__(self, method: str, *arguments: Any) -> Any:
         return pass_on() if method == "pass_on" else getattr(self._values, method)(*arguments)
 
 
 class _Client(Client):
-    """One whose thread may end at any time."""
+    """A client that closes itself when collected, because its thread may exit at any time."""
 
     def __del__(self) -> None:
-        with suppress(AttributeError):  # its address was refused
+        # The constructor may have failed on an invalid address.
+        with suppress(AttributeError):
             self.close()
 
 
-class _AtAgent:
-    """The values in an agent. Each thread of each process has a connection of its own."""
+class _AgentStorage:
+    """Storage in an agent. Each thread of each process has its own connection."""
 
     def __init__(self, agent: str, name: str, size: int, cull: int) -> None:
         self._agent, self._name, self._options = agent, name, (size, cull)
         self._threads = threading.local()
-        self._client()  # an address that cannot be one is an error now
+        # Create a client now to report an invalid address early.
+        self._client()
 
     def _client(self) -> _Client:
         process, client = getattr(self._threads, "client", (0, None))
@@ -163,5 +176,5 @@ class _AtAgent:
         return client
 
     def __call__(self, method: str, *arguments: Any) -> Any:
-        asked = msgpack.packb([method, *self._options, *arguments])
-        return msgpack.unpackb(self._client().exchange(asked, "v1", "caches", self._name))
+        request = msgpack.packb([method, *self._options, *arguments])
+        return msgpack.unpackb(self._client().exchange(request, "v1", "caches", self._name))

@@ -1,1 +1,1 @@
-"""Benchmarks of coterie on this machine, one module per topic."""
+"""Benchmarks that run on the local host, with one module per topic."""

@@ -1,4 +1,4 @@
-"""`--against PYTHON`: the figures beside those of the coterie that another interpreter has."""
+"""Implements `--against PYTHON`: compares this release with the one in another interpreter."""
 
 from __future__ import annotations
 
@@ -12,39 +12,44 @@ from tempfile import gettempdir
 from typing import Any
 
 from coterie.bench import channel
-from coterie.bench.measure import Beside, Figure, Progress
+from coterie.bench.measure import Comparison, Measurement, Progress
 
-TURNS = 3
+ROUNDS = 3
 
 
-def name_of(python: str) -> str:
-    """That of the folder with the environment of this interpreter."""
+def release_name(python: str) -> str:
+    """Return the name of the directory that contains the interpreter's virtual environment."""
     return Path(python).parent.parent.resolve().parent.name
 
 
-def compared(topics: Sequence[str], python: str, say: Progress) -> Iterator[Figure]:
-    """The figures of each topic that both have, measured in turns."""
-    name = name_of(python)
+def compare_releases(
+    topics: Sequence[str], python: str, progress: Progress
+) -> Iterator[Measurement]:
+    """Run each topic alternately in both releases, and yield the measurements that both report."""
+    name = release_name(python)
     for topic in topics:
         taken: dict[str, list[dict[str, Any]]] = {sys.executable: [], python: []}
-        for turn in range(TURNS):
-            for each, figures in taken.items():
-                say(f"{topic}: {each}, {turn + 1} of {TURNS}")
-                figures.append(measured(topic, each, say))
+        for turn in range(ROUNDS):
+            for each, measurements in taken.items():
+                progress(f"{topic}: {each}, {turn + 1} of {ROUNDS}")
+                measurements.append(run_topic(topic, each, progress))
         ours, theirs = taken.values()
-        for what, figure in ours[0].items():
+        for what, measurement in ours[0].items():
             if what in theirs[0]:
                 samples = [[run[what]["value"] for run in runs] for runs in (ours, theirs)]
-                beside = [Beside.of(name, *samples)]
-                yield Figure.of(topic, what, samples[0], figure["unit"], beside)
+                beside = [Comparison.of(name, *samples)]
+                yield Measurement.of(topic, what, samples[0], measurement["unit"], beside)
 
 
-def measured(topic: str, python: str, say: Progress) -> dict[str, Any]:
-    """The figures of one run, by what they are of."""
+def run_topic(topic: str, python: str, progress: Progress) -> dict[str, Any]:
+    """Run `topic` once with the interpreter `python`, and return its measurements by label."""
     if topic == "channel":
-        return {figure.what: asdict(figure) for figure in channel.measure(say, python=python)}
+        return {
+            measurement.what: asdict(measurement)
+            for measurement in channel.measure(progress, python=python)
+        }
     command = [python, "-P", "-m", "coterie", "bench", topic, "-o", "json"]
     done = subprocess.run(
         command, cwd=gettempdir(), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, check=True
     )
-    return {figure["what"]: figure for figure in json.loads(done.stdout)["figures"]}
+    return {measurement["what"]: measurement for measurement in json.loads(done.stdout)["figures"]}

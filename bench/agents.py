@@ -1,9 +1,9 @@
-"""Starts real `coterie agent` processes, and reads their CPU time and memory from the kernel, and
-their membership events from their logs.
+"""Starts real `coterie agent` processes and observes them from outside.
 
-Polling a hundred agents ten times a second would overload the machine that they run on, and give
-late results. Reading logs costs the agents nothing, and gives the time at which an agent knew, not
-the time at which it was asked.
+CPU time and memory come from the kernel, and membership events come from the agents' logs. Polling
+a hundred agents ten times a second would overload the host and delay the results. Reading logs
+costs the agents nothing, and gives the time at which an event happened instead of the time of the
+poll.
 """
 
 from __future__ import annotations
@@ -28,25 +28,24 @@ from coterie.agent.client import Client
 from coterie.cli.demo.cluster import started
 from coterie.gossip import Address
 
-WAIT_SECONDS_MAX = 60.0
-"""Limit on the seconds of any wait for agents."""
+WAIT_TIMEOUT_SECONDS = 60.0
 
 POLL_SECONDS = 0.02
-"""Seconds between two reads of their logs."""
+"""Interval between reads of the agents' logs."""
 
-AT_ONCE = 8
-"""Limit on agents that start at the same time: more would only compete for the CPU."""
+MAX_CONCURRENT_STARTS = 8
+"""Maximum number of agents that start concurrently. More would only compete for the CPU."""
 
 
 class Server(NamedTuple):
-    """A process that answers over HTTP."""
+    """A process that serves HTTP."""
 
     pid: int
     http: str
-    """Its address."""
+    """The server's HTTP address."""
 
     def cpu_seconds(self) -> float:
-        """User and system time of the process so far."""
+        """Return the user and system time that the process has used so far."""
         return cpu_seconds(self.pid)
 
 
@@ -62,48 +61,53 @@ class Agent:
         self._process = process
 
     def is_ready(self) -> bool:
-        """Whether it has logged its HTTP address; `ChildProcessError` when the process ended."""
+        """Return whether the agent has logged its HTTP address.
+
+        Raises:
+            ChildProcessError: The process exited before it became ready.
+        """
         self.journal.read()
         if not self.journal.http and self._process.poll() is not None:
             last = self.log.read_text("utf-8").strip().rpartition("\n")[2]
-            raise ChildProcessError(f"{self.name} ended with {self._process.returncode}: {last}")
+            raise ChildProcessError(f"{self.name} exited with {self._process.returncode}: {last}")
         return bool(self.journal.http)
 
     @property
     def address(self) -> Address:
-        """Its gossip address, once it is ready."""
-        assert self.journal.gossip is not None, "asked before it was ready"
+        """The gossip address. Available once the agent is ready."""
+        assert self.journal.gossip is not None, "the agent is not ready yet"
         return self.journal.gossip
 
     def client(self) -> Client:
-        return Client(self.journal.http, timeout=WAIT_SECONDS_MAX)
+        return Client(self.journal.http, timeout=WAIT_TIMEOUT_SECONDS)
 
     def signal(self, number: signal.Signals) -> float:
-        """Send a signal, and return the time just before, in seconds since 1970."""
+        """Send a signal, and return the Unix time just before it was sent."""
         at = time.time()
         os.kill(self.pid, number)
         return at
 
-    def end(self) -> None:
-        """Kill the process if it still runs, and wait for its end."""
+    def kill(self) -> None:
+        """Kill the process if it is still running, and wait for it to exit."""
         self._process.kill()
         self._process.communicate()
         self.journal.close()
 
     @property
     def server(self) -> Server:
-        """Where it answers, once it is ready."""
+        """The HTTP server. Available once the agent is ready."""
         return Server(self.pid, self.journal.http)
 
     def cpu_seconds(self) -> float:
-        """User and system time of the process so far."""
+        """Return the user and system time that the process has used so far."""
         return cpu_seconds(self.pid)
 
     def wake_ups(self) -> Counter[str]:
-        """The number of times that each of its threads went to sleep so far."""
+        """Return the number of voluntary context switches of each thread so far."""
         slept = Counter[str]()
         for task in Path(f"/proc/{self.pid}/task").iterdir():
-            with suppress(OSError):  # it ends just now
+            # The thread may exit while its status is being read.
+            with suppress(OSError):
                 found = re.search(
                     r"^voluntary_ctxt.*?(\d+)$", (task / "status").read_text(), re.MULTILINE
                 )
@@ -111,26 +115,29 @@ class Agent:
         return slept
 
     def mebibytes(self, field: str) -> float:
-        """The sum of the fields in its `smaps_rollup` that begin with `field`."""
+        """Return the sum of the `smaps_rollup` fields that start with `field`, in MiB."""
         return mebibytes(self.pid, field)
 
 
 class Agents(ExitStack):
-    """Agents of one cluster, on free ports of loopback, with the default timing and without a data
-    directory. The end of the block kills them.
+    """A cluster of agents on free loopback ports, with default timing and no data directory.
+
+    Leaving the `with` block kills the agents.
     """
 
     def __init__(self, size: int = 0, command: Sequence[str] = ()) -> None:
-        """Start `size` agents, and wait until all see each other. With `command`, they are what it
-        starts with the options of an agent, like `release(python)` or `member("serf")`.
+        """Start `size` agents and wait until they all see each other.
+
+        `command` replaces the default agent command and must accept the same options. See `release`
+        and `member`.
         """
         super().__init__()
         self._command = command
-        self._folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coterie-")))
+        self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coterie-")))
         self._started = 0
         self.secret = secrets.token_hex(32)
-        (self._folder / "secret").touch(mode=0o600)
-        (self._folder / "secret").write_text(self.secret, "ascii")
+        (self._directory / "secret").touch(mode=0o600)
+        (self._directory / "secret").write_text(self.secret, "ascii")
         self.running: list[Agent] = []
         try:
             if size:
@@ -140,9 +147,9 @@ class Agents(ExitStack):
             raise
 
     def add(self, count: int) -> None:
-        """Start `count` more agents, a few at a time, and wait until all see each other."""
+        """Start `count` more agents in batches, and wait until all agents see each other."""
         while count:
-            batch = min(count, AT_ONCE) if self.running else 1
+            batch = min(count, MAX_CONCURRENT_STARTS) if self.running else 1
             join = [self.running[0].address] if self.running else []
             for _ in range(batch):
                 self.fork(join)
@@ -151,26 +158,27 @@ class Agents(ExitStack):
         self.wait_until_together()
 
     def fork(self, join: Sequence[Address], *options: str, bind: str = "127.0.0.1:0") -> Agent:
-        """Start one more agent, without waiting for it."""
+        """Start one more agent without waiting for it to become ready."""
         name = f"bench-{self._started}"
         self._started += 1
-        words = ["--name", name, "--secret-file", str(self._folder / "secret")]
-        words += [word for address in join for word in ("--join", str(address))]
-        words += ["--bind", bind, "--http", "127.0.0.1:0", *options]
-        path = self._folder / f"{name}.log"
+        argv = ["--name", name, "--secret-file", str(self._directory / "secret")]
+        argv += [item for address in join for item in ("--join", str(address))]
+        argv += ["--bind", bind, "--http", "127.0.0.1:0", *options]
+        path = self._directory / f"{name}.log"
         with path.open("wb") as log:
             if self._command:
-                process = subprocess.Popen([*self._command, *words], stderr=log)
+                process = subprocess.Popen([*self._command, *argv], stderr=log)
             else:
-                process = started(log, *words)
+                process = started(log, *argv)
         agent = Agent(name, process, path, self.secret)
-        self.callback(agent.end)
+        self.callback(agent.kill)
         self.running.append(agent)
         return agent
 
     def wait_until_together(self, settled: float = 0.0) -> float:
-        """Wait until every agent lists all others as alive, and none has logged a membership event
-        for `settled` seconds; return the time of the last event.
+        """Wait until every agent lists all others as alive, and return the time of the last event.
+
+        The logs must also show no membership event for `settled` seconds.
         """
 
         def together() -> bool:
@@ -178,7 +186,7 @@ class Agents(ExitStack):
             quiet = time.time() - self.latest >= settled
             return quiet and all(a.journal.alive == len(self.running) for a in self.running)
 
-        wait_for(together, f"for {len(self.running)} to see each other")
+        wait_for(together, f"for {len(self.running)} agents to see each other")
         return self.latest
 
     def read(self) -> None:
@@ -192,7 +200,7 @@ class Agents(ExitStack):
         return max(agent.journal.latest for agent in self.running)
 
     def wait_until_all_see(self, name: str, state: str) -> list[float]:
-        """Wait until each agent has logged a member in this state; return the time of each."""
+        """Wait until every agent has logged member `name` in `state`, and return the log times."""
 
         def seen() -> bool:
             self.read()
@@ -203,41 +211,41 @@ class Agents(ExitStack):
 
 
 def release(python: str) -> list[str]:
-    """Starts an agent of the release that this interpreter has."""
+    """Return the command that starts an agent of the release installed in `python`."""
     return [python, "-E", "-P", "-m", "coterie", "agent"]
 
 
 def member(product: str) -> list[str]:
-    """Starts a node of coterie or kinship in a program, or an agent of Serf."""
+    """Return the command that starts an embedded coterie or kinship node, or a Serf agent."""
     return [sys.executable, "-P", str(Path(__file__).with_name("member_program.py")), product]
 
 
 def cpu_seconds(pid: int) -> float:
-    """User and system time of a process so far.
+    """Return the user and system time that process `pid` has used so far.
 
-    This reads its CPU clock, whose number is that of clock_getcpuclockid(3). The ticks in /proc are
-    too coarse: a hundredth of a second is what an idle agent uses in ten seconds.
+    This reads the process's CPU clock, using the ID that clock_getcpuclockid(3) would return. The
+    ticks in /proc are too coarse, because an idle agent uses only one 10 ms tick in ten seconds.
     """
     return time.clock_gettime(~pid << 3 | 2)
 
 
 def mebibytes(pid: int | None, field: str) -> float:
-    """The memory of a process: the sum of the fields in `smaps_rollup` that begin with `field`."""
+    """Return the sum of a process's `smaps_rollup` fields that start with `field`, in MiB."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text("ascii").splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith(field)) / 1024
 
 
-def wait_for(holds: Callable[[], bool], what: str) -> None:
-    """Wait until a condition holds; `TimeoutError` after `WAIT_SECONDS_MAX`."""
-    until = time.monotonic() + WAIT_SECONDS_MAX
-    while not holds():
+def wait_for(condition: Callable[[], bool], what: str) -> None:
+    """Poll until `condition` returns True, or raise `TimeoutError` after `WAIT_TIMEOUT_SECONDS`."""
+    until = time.monotonic() + WAIT_TIMEOUT_SECONDS
+    while not condition():
         if time.monotonic() > until:
-            raise TimeoutError(f"waited {what}, gave up after {WAIT_SECONDS_MAX:.0f} s")
+            raise TimeoutError(f"timed out after {WAIT_TIMEOUT_SECONDS:.0f} s waiting {what}")
         time.sleep(POLL_SECONDS)
 
 
 def free_port(kind: SocketKind = SOCK_DGRAM) -> int:
-    """A free port of loopback, for datagrams or for streams."""
+    """Return a free loopback port for sockets of type `kind`."""
     with socket(AF_INET, kind) as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
@@ -255,27 +263,27 @@ STATES = {
 }
 
 
-class Noticed(NamedTuple):
-    """An agent logged a new state of a member."""
+class StateChange(NamedTuple):
+    """A change in a member's state, as logged by an agent."""
 
     at: float
-    """Seconds since 1970, to the millisecond."""
+    """Unix time, with millisecond resolution."""
     name: str
     state: str
 
 
 class Journal:
-    """The events in the log of an agent so far; `read` adds the new ones."""
+    """Parses an agent's log incrementally. Call `read` to process new lines."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open(encoding="utf-8")
         self._rest = ""
         self.listening: float | None = None
-        """When the agent had bound its socket."""
+        """The time at which the agent bound its socket."""
         self.gossip: Address | None = None
         self.http = ""
-        """The address of its HTTP server; known once it is ready."""
-        self.noticed: list[Noticed] = []
+        """The agent's HTTP address. Empty until the agent is ready."""
+        self.noticed: list[StateChange] = []
         self.others: dict[str, str] = {}
         """The last logged state of each other member."""
 
@@ -284,31 +292,31 @@ class Journal:
         *lines, self._rest = (self._rest + self._file.read()).split("\n")
         for line in lines:
             if match := LINE.match(line):
-                self._take(datetime.fromisoformat(match[1]).timestamp(), match[2], match[3])
+                self._on_log_line(datetime.fromisoformat(match[1]).timestamp(), match[2], match[3])
 
     def close(self) -> None:
         self._file.close()
 
-    def _take(self, at: float, word: str, text: str) -> None:
-        if word in STATES:
+    def _on_log_line(self, at: float, item: str, text: str) -> None:
+        if item in STATES:
             name = text.partition(" ")[0]
-            self.noticed.append(Noticed(at, name, STATES[word]))
-            self.others[name] = STATES[word]
-        elif word == "listening":
+            self.noticed.append(StateChange(at, name, STATES[item]))
+            self.others[name] = STATES[item]
+        elif item == "listening":
             self.listening = at
-        elif word == "ready" and (match := READY.match(text)):
+        elif item == "ready" and (match := READY.match(text)):
             self.gossip, self.http = Address.parse(match[1]), match[2]
 
     @property
     def alive(self) -> int:
-        """The number of members that the agent lists as alive, with itself."""
+        """The number of members that the agent lists as alive, including itself."""
         return 1 + sum(state == "alive" for state in self.others.values())
 
     @property
     def latest(self) -> float:
-        """The time of its last membership event."""
+        """The time of the most recent membership event."""
         return self.noticed[-1].at if self.noticed else 0.0
 
     def first(self, name: str, state: str) -> float | None:
-        """The first time at which it logged a member in this state; None if it never did."""
+        """Return the time at which member `name` was first logged in `state`, or None."""
         return next((n.at for n in self.noticed if (n.name, n.state) == (name, state)), None)

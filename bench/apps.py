@@ -1,6 +1,6 @@
-"""Measures what applications ask a node for: limits, cached values, sessions, owners and leaders.
+"""Measures application features: rate limits, caches, sessions, key ownership and leader election.
 
-Where redis-py and redis-server are installed, a local server does the same in turns with ours.
+If redis-py and redis-server are installed, runs against a local Redis server are interleaved.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from coterie.adapters import use
 from coterie.adapters.shared_values import SharedValues
 from coterie.bench.agents import mebibytes, wait_for
 from coterie.bench.embed import CALLS, config, micro, redis, repeat, run
-from coterie.bench.measure import Figure, Progress, contest
+from coterie.bench.measure import Measurement, Progress, compare
 from coterie.bench.store_members import Members
 from coterie.node.coordination.leadership import Candidate
 from coterie.sim import Simulation
@@ -33,31 +33,31 @@ SUCCESSIONS = 5
 SESSIONS = 10_000
 
 SESSION = {"user": 17, "cart": "x" * 1000}
-"""The data of a session: 1 kB."""
+"""About 1 kB of session data."""
 
 BENCH = "cachelib bench"
-"""The name of the map with them."""
+"""Name of the map that holds the sessions."""
 
 
-def measure(say: Progress) -> Iterator[Figure]:
+def measure(progress: Progress) -> Iterator[Measurement]:
     with BlockingNode(config("here")) as node, redis() as server:
         use(node)
-        say("limits")
+        progress("limits")
         yield from limits(node, server)
-        say("cached values")
+        progress("cached values")
         yield from hits(node, server)
-        say("sessions")
+        progress("sessions")
         yield from sessions(server)
-    say(f"owners of keys among {MEMBERS} members")
+    progress(f"owners of keys among {MEMBERS} members")
     yield from owners()
-    say("leaders that are killed")
-    yield from successors()
-    say(f"the memory of two processes with {SESSIONS:,} sessions")
+    progress("leader failover")
+    yield from failover()
+    progress(f"the memory of two processes with {SESSIONS:,} sessions")
     yield from memory()
 
 
-def owners() -> Iterator[Figure]:
-    """Which of many members a key belongs to."""
+def owners() -> Iterator[Measurement]:
+    """Measure how long it takes to look up the owner of a key in a large cluster."""
     sim, keys = Simulation(nodes=MEMBERS), cycle(f"job {number}" for number in range(10 * CALLS))
     sim.run_until(Simulation.converged, timeout=60)
     node = sim["n0"]
@@ -65,40 +65,40 @@ def owners() -> Iterator[Figure]:
         f"owner(key), {MEMBERS} members": repeat(lambda: node.owner("job")),
         "the same, another key each time": repeat(lambda: node.owner(next(keys))),
     }
-    yield from contest("apps", ours, {}, "µs", micro, "≤ 5")
+    yield from compare("apps", ours, {}, "µs", micro, "≤ 5")
 
 
-def successors() -> Iterator[Figure]:
-    """The seconds until another member leads, when the process of the leader is killed."""
+def failover() -> Iterator[Measurement]:
+    """Measure the failover time after the leader's process is killed."""
     taken, leader = [], ""
     with Members(SUCCESSIONS + 3) as cluster:
         observer, *candidates = cluster.running
         for candidate in candidates:
-            candidate.call(stand)
+            candidate.call(start_candidate)
         for _ in range(SUCCESSIONS):
             leader = observer.call(leader_after, leader)
             began = time.perf_counter()
             next(each for each in candidates if each.name == leader).kill()
             observer.call(leader_after, leader)
             taken.append(time.perf_counter() - began)
-    yield Figure.of("apps", "another leads after the leader was killed", taken, "s", bar="≤ 1")
+    yield Measurement.of("apps", "another leads after the leader was killed", taken, "s", bar="≤ 1")
 
 
-async def stand(node: Node) -> None:
+async def start_candidate(node: Node) -> None:
     Candidate(node, "job", majority=False)
 
 
-async def leader_after(node: Node, former: str) -> str:
-    """The name of the leader, as soon as that is not the `former` one."""
+async def leader_after(node: Node, previous: str) -> str:
+    """Wait until a member other than `previous` is the leader, and return its name."""
     while True:
         leader = node.leader("job")
-        if leader is not None and leader.name != former:
+        if leader is not None and leader.name != previous:
             return leader.name
         await trio.sleep(0.005)
 
 
-def limits(node: BlockingNode, server: Any) -> Iterator[Figure]:
-    """Whether something may happen once more, for one key and for many."""
+def limits(node: BlockingNode, server: Any) -> Iterator[Measurement]:
+    """Measure a rate limit check, with a single key and with many keys."""
     limiter, clients = node.limiter("calls", rate=10**9, per=60.0), cycle(range(CALLS))
     ours = {
         "limiter.hit(key)": repeat(lambda: limiter.hit("ann")),
@@ -112,11 +112,11 @@ def limits(node: BlockingNode, server: Any) -> Iterator[Figure]:
         return count <= 10**9
 
     beside = {"redis INCR": server and repeat(in_redis)}
-    yield from contest("apps", ours, beside, "µs", micro, "≤ 40")
+    yield from compare("apps", ours, beside, "µs", micro, "≤ 40")
 
 
-def hits(node: BlockingNode, server: Any) -> Iterator[Figure]:
-    """A look-up of a value that is cached in this process."""
+def hits(node: BlockingNode, server: Any) -> Iterator[Measurement]:
+    """Measure a hit in the in-process cache."""
     cache = node.cache("prices")
     cache["milk"] = 120
     if server is not None:
@@ -131,11 +131,11 @@ def hits(node: BlockingNode, server: Any) -> Iterator[Figure]:
         "a memoized function": repeat(lambda: price("milk")),
     }
     theirs = {"redis GET": server and repeat(lambda: server.get("milk"))}
-    yield from contest("apps", ours, theirs, "µs", micro, "≤ 2")
+    yield from compare("apps", ours, theirs, "µs", micro, "≤ 2")
 
 
-def sessions(server: Any) -> Iterator[Figure]:
-    """Loading and saving a session, as Flask-Session does."""
+def sessions(server: Any) -> Iterator[Measurement]:
+    """Measure loading and saving a session the way Flask-Session does."""
     values, key = SharedValues(BENCH), token_hex(16)
 
     def load_and_save() -> None:
@@ -143,25 +143,27 @@ def sessions(server: Any) -> Iterator[Figure]:
 
     def in_redis() -> None:
         held = server.get(key)
-        session = pickle.loads(held) if held else SESSION  # noqa: S301  # from our own server
+        session = pickle.loads(held) if held else SESSION  # noqa: S301
         server.set(key, pickle.dumps(session), ex=3600)
 
     ours = {"load and save a session": repeat(load_and_save)}
     beside = {"redis GET, SET": server and repeat(in_redis)}
-    yield from contest("apps", ours, beside, "µs", micro)
+    yield from compare("apps", ours, beside, "µs", micro)
 
 
-def memory() -> Iterator[Figure]:
-    """The private memory of a process that began all sessions, and of one that received them."""
+def memory() -> Iterator[Measurement]:
+    """Measure the private memory of a process that creates sessions and of one that replicates
+    them.
+    """
     program = "import sys; from coterie.bench import apps; apps.begin_sessions(int(sys.argv[1]))"
     began, received = map(float, run(program, str(SESSIONS)).split())
     for what, size in ("began", began), ("received", received):
-        words = f"a process that {what} {SESSIONS:,} sessions"
-        yield Figure.of("apps", words, [size], "MiB", bar="≤ 57")
+        label = f"a process that {what} {SESSIONS:,} sessions"
+        yield Measurement.of("apps", label, [size], "MiB", bar="≤ 57")
 
 
 def begin_sessions(number: int) -> None:
-    """In a process of its own: begin sessions, and print the memory of this one and of another."""
+    """Create `number` sessions, and print the memory of this process and of a second replica."""
     with BlockingNode(config("here")) as node:
         use(node)
         values = SharedValues(BENCH, size=number)
@@ -173,7 +175,7 @@ def begin_sessions(number: int) -> None:
 
 
 def receive_sessions(address: str, number: str) -> None:
-    """In another process: print its memory when all sessions are here."""
+    """Join the node at `address`, wait for all sessions, and print this process's memory."""
     with BlockingNode(replace(config("there"), join=[address])) as node:
         wait_for(lambda: len(node.map(BENCH)) == int(number), "for all sessions")
         print(mebibytes(os.getpid(), "Private_"))

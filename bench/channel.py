@@ -1,6 +1,6 @@
-"""What the channel between members costs, for `--against`: beside a release that has another one.
+"""Measures the cost of encryption between members, for comparing releases with `--against`.
 
-Each figure is that of processes of one interpreter, which may have any release.
+All measured processes run in the given interpreter, which may have any release installed.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from socket import AF_INET, SOCK_DGRAM, socket
 from statistics import mean, median
 
 from coterie.bench.agents import Agent, Agents, free_port, release, wait_for
-from coterie.bench.cluster import SIZE, kill_one, tell_all
-from coterie.bench.idle import watched
-from coterie.bench.measure import Figure, Progress
+from coterie.bench.cluster import SIZE, broadcast_events, kill_one
+from coterie.bench.idle import observe_idle
+from coterie.bench.measure import Measurement, Progress
 from coterie.gossip import Address
 from coterie.gossip.wire.envelope import CALL
 
@@ -30,38 +30,39 @@ EVENTS = 50
 IDLE_SECONDS = 10.0
 
 GARBAGE = 20_000
-"""Datagrams that an agent cannot open."""
-AT_ONCE = 50
-"""How many of them are sent at once: a socket holds some hundred."""
+"""Number of undecryptable datagrams to send to an agent."""
+BURST_DATAGRAMS = 50
+"""Datagrams per burst. A socket buffer holds a few hundred."""
 
 
-def measure(say: Progress, *, python: str = sys.executable) -> Iterator[Figure]:
-    say("without agents")
+def measure(progress: Progress, *, python: str = sys.executable) -> Iterator[Measurement]:
+    progress("without agents")
     command = [python, "-P", str(PROGRAM)]
     done = subprocess.run(command, cwd="/", stdout=subprocess.PIPE, check=True)
     for what, value in json.loads(done.stdout).items():
-        yield figure(what, value)
-    say(f"{SIZE} agents")
+        yield measurement(what, value)
+    progress(f"{SIZE} agents")
     with Agents(command=release(python)) as cluster:
-        door, began = Address("127.0.0.1", free_port()), time.monotonic()
-        cluster.fork([], bind=str(door))
+        seed_address, began = Address("127.0.0.1", free_port()), time.monotonic()
+        cluster.fork([], bind=str(seed_address))
         for _ in range(SIZE - 1):
-            cluster.fork([door])
+            cluster.fork([seed_address])
         wait_for(lambda: all(agent.is_ready() for agent in cluster.running), "to be ready")
-        yield figure(f"{SIZE} agents from start to ready, s", time.monotonic() - began)
-        cluster.wait_until_together(SIZE + 2.0)  # each has probed all others, who were new to it
-        idle = [each.share for each in watched(cluster.running, IDLE_SECONDS)]
-        yield figure("CPU of an idle agent, % of a core", mean(idle))
-        yield figure("CPU time for a garbage datagram, µs", garbage(cluster.running[-1]))
-        arrived = tell_all(cluster, EVENTS)
-        yield figure(f"event, until all of {SIZE} have it, s", median(map(max, arrived)))
+        yield measurement(f"{SIZE} agents from start to ready, s", time.monotonic() - began)
+        # Wait long enough for every agent to have probed each of the others once.
+        cluster.wait_until_together(SIZE + 2.0)
+        idle = [each.share for each in observe_idle(cluster.running, IDLE_SECONDS)]
+        yield measurement("CPU of an idle agent, % of a core", mean(idle))
+        yield measurement("CPU time for a garbage datagram, µs", garbage(cluster.running[-1]))
+        arrived = broadcast_events(cluster, EVENTS)
+        yield measurement(f"event, until all of {SIZE} have it, s", median(map(max, arrived)))
         took = [max(kill_one(cluster)) for _ in range(CRASHES)]
-        yield figure("killed, until all others know, s", median(took))
+        yield measurement("killed, until all others know, s", median(took))
 
 
-def figure(what: str, value: float) -> Figure:
+def measurement(what: str, value: float) -> Measurement:
     what, _, unit = what.rpartition(", ") if ", " in what else (what, "", "")
-    return Figure.of("channel", what, [value], unit)
+    return Measurement.of("channel", what, [value], unit)
 
 
 def _at_least(count: Callable[[], int], least: int) -> bool:
@@ -69,7 +70,7 @@ def _at_least(count: Callable[[], int], least: int) -> bool:
 
 
 def garbage(agent: Agent) -> float:
-    """The microseconds that an agent needs for a datagram that looks like a call."""
+    """Return the CPU microseconds that an agent spends on an invalid handshake datagram."""
     with socket(AF_INET, SOCK_DGRAM) as sender, agent.client() as client:
 
         def received() -> int:
@@ -77,8 +78,8 @@ def garbage(agent: Agent) -> float:
             return count
 
         before, cpu = received(), agent.cpu_seconds()
-        for sent in range(AT_ONCE, GARBAGE + 1, AT_ONCE):
-            for _ in range(AT_ONCE):
+        for sent in range(BURST_DATAGRAMS, GARBAGE + 1, BURST_DATAGRAMS):
+            for _ in range(BURST_DATAGRAMS):
                 sender.sendto(CALL + os.urandom(200), agent.address)
             if not sent % 1000:
                 arrived = partial(_at_least, received, before + sent * 9 // 10)

@@ -1,6 +1,4 @@
-"""Figures of the channel that need no agents. This is a program that prints them as JSON, and runs
-with any release.
-"""
+"""Prints the encryption measurements that need no agents, as JSON. Runs with any release."""
 
 from __future__ import annotations
 
@@ -20,10 +18,10 @@ from coterie.node.key_derivation import new_secret
 from coterie.sim import Simulation
 
 SIZES = (200, 1200)
-"""The bytes of sealed datagrams."""
+"""Sizes of the encrypted datagrams, in bytes."""
 
 OVERHEAD = 41
-"""What a datagram has more than its plain bytes."""
+"""Bytes that encryption adds to the plaintext."""
 
 DATAGRAMS = 20_000
 MEMBERS = 100
@@ -31,13 +29,15 @@ ENTRIES = 100_000
 
 
 def main() -> None:
-    figures = {"CPU time of 100 simulated members, forming and 60 s after it, s": simulated()}
+    measurements = {"CPU time of 100 simulated members, forming and 60 s after it, s": simulated()}
     for size in SIZES:
         took, sealed = sealing(size - OVERHEAD)
-        figures[f"sealed and opened, {size:,} bytes, µs"] = took
-        figures[f"bytes around {size - OVERHEAD:,}"] = sealed - (size - OVERHEAD)
-    figures[f"start with {ENTRIES:,} entries, from a sealed disk if there are any, s"] = started()
-    print(json.dumps(figures))
+        measurements[f"sealed and opened, {size:,} bytes, µs"] = took
+        measurements[f"bytes around {size - OVERHEAD:,}"] = sealed - (size - OVERHEAD)
+    measurements[f"start with {ENTRIES:,} entries, from a sealed disk if there are any, s"] = (
+        started()
+    )
+    print(json.dumps(measurements))
 
 
 def simulated() -> float:
@@ -49,7 +49,7 @@ def simulated() -> float:
 
 
 def sealing(size: int) -> tuple[float, int]:
-    """The microseconds to seal and open that many bytes, and the bytes that are sent."""
+    """Return the microseconds to encrypt and decrypt `size` bytes, and the encrypted size."""
     plain = os.urandom(size)
     seal, open_ = members()
     length = len(seal(plain))
@@ -60,10 +60,11 @@ def sealing(size: int) -> tuple[float, int]:
 
 
 def members() -> tuple[Callable[[bytes], bytes], Callable[[bytes], object]]:
-    """How one member seals what it says to another, and how that one opens it."""
+    """Return one member's encrypt function and the other member's matching decrypt function."""
     try:
         from coterie.gossip.encryption.secure_channel import Channel
-    except ImportError:  # release 0.2.0 seals everything with the secret
+    # Release 0.2.0 encrypts everything directly with the cluster secret.
+    except ImportError:
         from coterie.gossip.wire.envelope import Sealer
 
         sealer = Sealer(b"bench", os.urandom)
@@ -81,12 +82,12 @@ def members() -> tuple[Callable[[bytes], bytes], Callable[[bytes], object]]:
 
 
 def started() -> float:
-    """The seconds that a member takes to start with many entries."""
+    """Return the startup time in seconds of a member with many stored entries."""
     settings: dict[str, Any] = {"name": "a", "bind": "127.0.0.1:0", "profile": "local"}
     if "disk_key" in signature(Config).parameters:
         settings["disk_key"] = new_secret()
-    with TemporaryDirectory() as folder:
-        config = Config(data_dir=Path(folder), **settings)
+    with TemporaryDirectory() as directory:
+        config = Config(data_dir=Path(directory), **settings)
         trio.run(fill, config)
         return trio.run(start, config)
 

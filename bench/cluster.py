@@ -1,8 +1,8 @@
 """Measures a cluster of real `coterie agent` processes on loopback, with the default timing.
 
-The agents take the times: each logs its membership events with the time in milliseconds. The clock
-starts just before the signal or request that causes an event. Only broadcasts are timed by a
-receiving program, over HTTP, so their figure includes the way from an agent to a program beside it.
+Times come from the agents' logs, which record membership events to the millisecond. The clock
+starts just before the signal or request that causes an event. Broadcasts are the exception: an HTTP
+client times them, so the result includes delivery from the agent to a local application.
 """
 
 from __future__ import annotations
@@ -20,56 +20,57 @@ from typing import TypeVar
 
 from coterie.agent.client import AgentUnreachableError
 from coterie.bench.agents import Agent, Agents, free_port, wait_for
-from coterie.bench.measure import Figure, Progress
+from coterie.bench.measure import Measurement, Progress
 from coterie.gossip import Address
 
 SIZE = 16
-"""Agents in a cluster, unless a case has another number."""
+"""Default number of agents in a cluster."""
 
 SIZES = (5, 16, 48, 100)
 """Sizes of the clusters in which one agent is killed."""
 
-COLD = 48
-"""Agents that start at the same time."""
+COLD_START_AGENTS = 48
+"""Number of agents in the cold start case."""
 
 EVENTS = 200
 EVENT_INTERVAL_SECONDS = 0.05
-"""Seconds between two broadcasts."""
 REPAIR_SECONDS = 10.0
-"""Seconds after which a broadcast that has not arrived counts as missed."""
+"""Time after which an undelivered broadcast counts as missed."""
 
 STOPPED_SECONDS = 20.0
-"""Seconds for which half of the agents are stopped."""
+"""How long half of the agents stay paused."""
 
 SETTLE_SECONDS = 2.0
-"""Seconds without a membership event after which the agents count as settled."""
+"""The cluster counts as settled after this long without a membership event."""
 
 T = TypeVar("T")
 
-Case = Callable[[int, Progress], Iterator[Figure]]
-"""Measures one thing, in this number of trials."""
+Case = Callable[[int, Progress], Iterator[Measurement]]
+"""A benchmark case. The first argument is the number of trials."""
 
 
-def measure(say: Progress, *, full: bool = False, only: str = "") -> Iterator[Figure]:
-    """The figures of each case with `only` in its name, from one trial, or with `full` from all."""
+def measure(progress: Progress, *, full: bool = False, only: str = "") -> Iterator[Measurement]:
+    """Run the cases whose name contains `only`: once each, or for all their trials if `full`."""
     chosen = [case for name, case in CASES.items() if only in name]
     if not chosen:
-        say(f"no case has {only!r} in its name: {', '.join(CASES)}")
+        progress(f"no case matches {only!r}; available cases: {', '.join(CASES)}")
     for trials, case in chosen:
-        yield from case(trials if full else 1, say)
+        yield from case(trials if full else 1, progress)
 
 
-def figure(what: str, samples: Sequence[float], bar: str, unit: str = "s") -> Figure:
-    return Figure.of("cluster", what, samples, unit, bar=bar)
+def measurement(what: str, samples: Sequence[float], bar: str, unit: str = "s") -> Measurement:
+    return Measurement.of("cluster", what, samples, unit, bar=bar)
 
 
-def repeated(trial: Callable[[Agents], T], trials: int, say: Progress, size: int = SIZE) -> list[T]:
-    """What each trial returns. An agent that it ends is replaced before the next one."""
+def repeated(
+    trial: Callable[[Agents], T], trials: int, progress: Progress, size: int = SIZE
+) -> list[T]:
+    """Run `trial` repeatedly and return the results. Dead agents are replaced between trials."""
     results = []
-    say(f"{size} agents start")
+    progress(f"{size} agents start")
     with Agents(size) as cluster:
         for number in range(trials):
-            say(f"{number + 1} of {trials}")
+            progress(f"{number + 1} of {trials}")
             cluster.add(size - len(cluster.running))
             results.append(trial(cluster))
     return results
@@ -79,23 +80,23 @@ def repeated(trial: Callable[[Agents], T], trials: int, say: Progress, size: int
 
 
 def killed(size: int) -> Case:
-    """One of `size` agents is killed: seconds until the first and the last of the others know."""
+    """Build a case that kills one of `size` agents and times the first and last detection."""
 
-    def case(trials: int, say: Progress) -> Iterator[Figure]:
-        took = repeated(kill_one, trials, say, size)
-        yield figure(f"killed, until the first of {size} knows", [*map(min, took)], "")
-        yield figure(f"killed, until all of {size} know", [*map(max, took)], "≤ 2.0")
+    def case(trials: int, progress: Progress) -> Iterator[Measurement]:
+        took = repeated(kill_one, trials, progress, size)
+        yield measurement(f"killed, until the first of {size} knows", [*map(min, took)], "")
+        yield measurement(f"killed, until all of {size} know", [*map(max, took)], "≤ 2.0")
 
     return case
 
 
 def kill_one(cluster: Agents) -> list[float]:
-    """Kill an agent at a random moment; return the seconds until each of the others knows."""
+    """Kill an agent at a random moment, and return each other agent's detection time in seconds."""
     cluster.wait_until_together(SETTLE_SECONDS)
-    time.sleep(random.random())  # agents probe once a second: a crash may fall anywhere in it
-    victim = cluster.running.pop(
-        random.randrange(1, len(cluster.running))
-    )  # they join by the first
+    # Agents probe once a second, and a crash can happen at any point in that interval.
+    time.sleep(random.random())
+    # Spare the first agent, because new agents join through it.
+    victim = cluster.running.pop(random.randrange(1, len(cluster.running)))
     at = victim.signal(signal.SIGKILL)
     return [seen - at for seen in cluster.wait_until_all_see(victim.name, "failed")]
 
@@ -103,14 +104,14 @@ def kill_one(cluster: Agents) -> list[float]:
 # A leave.
 
 
-def leave(trials: int, say: Progress) -> Iterator[Figure]:
-    """One agent is told to leave: seconds until all others know."""
-    took = [max(seconds) for seconds in repeated(leave_one, trials, say)]
-    yield figure(f"told to leave, until all of {SIZE} know", took, "≤ 0.05")
+def leave(trials: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure how long a graceful leave takes to reach all other agents."""
+    took = [max(seconds) for seconds in repeated(leave_one, trials, progress)]
+    yield measurement(f"told to leave, until all of {SIZE} know", took, "≤ 0.05")
 
 
 def leave_one(cluster: Agents) -> list[float]:
-    """Let an agent leave; return the seconds until each of the others knows."""
+    """Make one agent leave, and return the seconds until each other agent noticed."""
     cluster.wait_until_together(SETTLE_SECONDS)
     leaver = cluster.running.pop()
     at = leaver.signal(signal.SIGTERM)
@@ -120,29 +121,32 @@ def leave_one(cluster: Agents) -> list[float]:
 # A broadcast.
 
 
-def event(trials: int, say: Progress) -> Iterator[Figure]:
-    """The agents broadcast in turn: seconds until a program beside each agent has the event."""
-    say(f"{SIZE} agents start")
+def event(trials: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure broadcast latency to a client of each agent, rotating the sender."""
+    progress(f"{SIZE} agents start")
     with Agents(SIZE) as cluster:
-        say(f"{trials * EVENTS} events")
-        arrived = tell_all(cluster, trials * EVENTS)
-    yield from heard(arrived, SIZE)
+        progress(f"{trials * EVENTS} events")
+        arrived = broadcast_events(cluster, trials * EVENTS)
+    yield from summarize_broadcasts(arrived, SIZE)
 
 
-def heard(arrived: Sequence[Sequence[float]], size: int) -> Iterator[Figure]:
-    """The figures of broadcasts. `arrived` has for each event the seconds until it arrived, one
-    number for each agent that received it.
+def summarize_broadcasts(arrived: Sequence[Sequence[float]], size: int) -> Iterator[Measurement]:
+    """Summarize broadcast latency and loss.
+
+    For each event, `arrived` has the latency in seconds at every agent that received the event.
     """
     took = sorted(max(each) for each in arrived if len(each) == size)
     what = f"event of a user, until all of {size} have it"
-    yield figure(what, took, "≤ 0.05")
-    yield replace(figure(f"{what}, 99%", took, "≤ 0.25"), value=took[ceil(0.99 * len(took)) - 1])
+    yield measurement(what, took, "≤ 0.05")
+    yield replace(
+        measurement(f"{what}, 99%", took, "≤ 0.25"), value=took[ceil(0.99 * len(took)) - 1]
+    )
     missed = sum(size - len(each) for each in arrived)
-    yield figure("event of a user, missed by some agent", [missed], "0", "")
+    yield measurement("event of a user, missed by some agent", [missed], "0", "")
 
 
 class Listener:
-    """A program beside an agent that records when events arrive."""
+    """A client of one agent that records when events arrive."""
 
     def __init__(self, agent: Agent) -> None:
         self.arrived: dict[int, float] = {}
@@ -157,11 +161,12 @@ class Listener:
                     if event["kind"] == "event":
                         self.arrived[event["payload"]] = time.time()
         except AgentUnreachableError:
-            pass  # the agent was killed: the measurement is over
+            # The agent was killed, which means that the measurement is over.
+            pass
 
 
-def tell_all(cluster: Agents, events: int) -> list[list[float]]:
-    """Broadcast events; return for each the seconds until each listener received it."""
+def broadcast_events(cluster: Agents, events: int) -> list[list[float]]:
+    """Broadcast `events` events, and return the latency of each event at each listener."""
     listeners = [Listener(agent) for agent in cluster.running]
     clients = [agent.client() for agent in cluster.running]
 
@@ -176,7 +181,7 @@ def tell_all(cluster: Agents, events: int) -> list[list[float]]:
         send(-1)
         return all(-1 in listener.arrived for listener in listeners)
 
-    wait_for(open_, "for the streams of events to be open")
+    wait_for(open_, "for the event streams to open")
     sent = [send(number) for number in range(events)]
     until = time.monotonic() + REPAIR_SECONDS
     while time.monotonic() < until and any(len(each.arrived) <= events for each in listeners):
@@ -192,50 +197,52 @@ def tell_all(cluster: Agents, events: int) -> list[list[float]]:
 # A cold start.
 
 
-def cold(trials: int, say: Progress) -> Iterator[Figure]:
-    """Agents start at the same time and join through one of them: seconds until all see each other.
+def cold(trials: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure how long agents that start concurrently from one seed take to see each other.
 
-    Python needs a third of a second of CPU time to start an agent, so most of the time since the
-    first fork passes before the last agent has a socket.
+    Starting an agent costs Python about a third of a second of CPU time, so most of the time since
+    the first fork passes before the last agent has bound its socket.
     """
-    whole, since_bound = [], []
+    since_fork, since_bound = [], []
     for trial in range(trials):
-        say(f"{COLD} agents start at once, {trial + 1} of {trials}")
-        forked, bound, together = start_at_once(COLD)
-        whole.append(together - forked)
+        progress(f"{COLD_START_AGENTS} agents start at once, {trial + 1} of {trials}")
+        forked, bound, together = start_concurrently(COLD_START_AGENTS)
+        since_fork.append(together - forked)
         since_bound.append(together - bound)
-    yield figure(f"{COLD} start, from the first fork to full views", whole, "≤ 3.0")
-    yield figure(f"{COLD} start, from the last socket to full views", since_bound, "≤ 3.0")
+    yield measurement(
+        f"{COLD_START_AGENTS} start, from the first fork to full views", since_fork, "≤ 3.0"
+    )
+    yield measurement(
+        f"{COLD_START_AGENTS} start, from the last socket to full views", since_bound, "≤ 3.0"
+    )
 
 
-def start_at_once(size: int) -> tuple[float, float, float]:
-    """The times of the first fork, of the last socket, and of the last membership event."""
+def start_concurrently(size: int) -> tuple[float, float, float]:
+    """Start `size` agents, and return the times of the first fork, last bind and last event."""
     with Agents() as cluster:
-        door = Address("127.0.0.1", free_port())
+        seed_address = Address("127.0.0.1", free_port())
         forked = time.time()
-        cluster.fork([], bind=str(door))
+        cluster.fork([], bind=str(seed_address))
         for _ in range(size - 1):
-            cluster.fork([door])
+            cluster.fork([seed_address])
         together = cluster.wait_until_together(SETTLE_SECONDS)
         bound = [agent.journal.listening for agent in cluster.running]
         return forked, max(at for at in bound if at is not None), together
 
 
-# A stop.
+# A pause.
 
 
-def stopped(trials: int, say: Progress) -> Iterator[Figure]:
-    """Half of the agents are stopped and continued: seconds until all see each other again."""
-    took = repeated(partial(stop_half, seconds=STOPPED_SECONDS), trials, say)
-    yield figure(
+def stopped(trials: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure how long the cluster takes to converge after half of its agents were paused."""
+    took = repeated(partial(stop_half, seconds=STOPPED_SECONDS), trials, progress)
+    yield measurement(
         f"half of {SIZE} stopped for {STOPPED_SECONDS:.0f} s, until all agree", took, "≤ 1.0"
     )
 
 
 def stop_half(cluster: Agents, seconds: float) -> float:
-    """Stop half of the agents, and continue them after `seconds`; return the seconds from then
-    until all see each other and nothing changes any more.
-    """
+    """Pause half of the agents for `seconds`, and return the time from resuming to convergence."""
     cluster.wait_until_together(SETTLE_SECONDS)
     half = cluster.running[-(len(cluster.running) // 2) :]
     for agent in half:
@@ -252,4 +259,4 @@ CASES: dict[str, tuple[int, Case]] = {
     "cold start": (10, cold),
     "stop": (5, stopped),
 }
-"""The cases: each with its number of trials under `--full`."""
+"""The cases by name, each with its number of trials under `--full`."""

@@ -1,4 +1,4 @@
-"""`coterie bench [TOPIC] [-o json]`: measures and prints figures; none of them makes it fail."""
+"""The `coterie bench [TOPIC] [-o json]` subcommand. Results never affect the exit status."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coterie.bench import against
-from coterie.bench.measure import Beside, Figure, Progress
+from coterie.bench.measure import Comparison, Measurement, Progress
 
 if TYPE_CHECKING:
-    # What argparse calls the object that `add_subparsers` returns.
+    # The type that `add_subparsers` returns.
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]
 
 TOPICS = {
-    "crdt": "speed and size of values, compared with other libraries",
-    "channel": "what it costs that members talk in private: for --against an earlier release",
-    "node": "sealed datagrams through a real node on loopback, and their CPU time",
-    "sim": "speed of the simulator with 10, 100 and 1,000 members, against real time",
+    "crdt": "speed and size of CRDTs, compared with other libraries",
+    "channel": "cost of encryption between members; use with --against to compare releases",
+    "node": "throughput and CPU cost of encrypted datagrams on a real node over loopback",
+    "sim": "speed of the simulator with 10, 100 and 1,000 members, relative to real time",
     "membership": "detection times, false suspicions and traffic of a simulated cluster",
-    "cluster": "real agents: time until all know of a crash, a leave, an event; cold starts; stops",
-    "store": "the data of a node: its cost after years, with many entries, and under load",
-    "embed": "nodes in programs: calls from threads and asyncio, starts, busy programs",
-    "apps": "what applications ask a node for: limits, caches, sessions, owners and leaders",
-    "http": "the HTTP interface of an agent: reads, writes, watchers, scrapes",
+    "cluster": "real agents: latency of crash detection, leaves and events; cold starts; pauses",
+    "store": "cost of a node's store after long use, with many entries, and under load",
+    "embed": "embedded nodes: calls from threads and asyncio, startup, CPU-bound applications",
+    "apps": "rate limits, caches, sessions, key ownership and leader election",
+    "http": "an agent's HTTP API: reads, writes, watchers, scrapes",
     "discovery": "services: checks, DNS and health queries, instances on many agents",
     "idle": "CPU time, wake-ups and memory of an idle agent",
-    "peers": "beside Serf, kinship, Redis, Consul, etcd, pycrdt and loro, whichever are installed",
-    "sharded": "sharded maps at eight processes, beside Redis",
+    "peers": "comparison with Serf, kinship, Redis, Consul, etcd, pycrdt and loro, if installed",
+    "sharded": "sharded maps across eight processes, compared with Redis",
 }
 
 OPTIONS = {
@@ -45,66 +45,71 @@ OPTIONS = {
     "peers": ("full", "against"),
     "sharded": ("full",),
 }
-"""The options of each topic that has any."""
+"""The command-line options that each topic accepts."""
 
 
 def add(subparsers: Subparsers) -> None:
-    """Add the verb to the command; called through the entry-point group `coterie.verbs`."""
+    """Register the subcommand. Called through the `coterie.verbs` entry-point group."""
     listed = "\n".join(f"  {topic:10} {what}" for topic, what in TOPICS.items())
     parser = subparsers.add_parser(
         "bench",
-        help="measure coterie on this machine",
-        description="Measure on this machine, one topic or all:\n\n" + listed,
+        help="run benchmarks on this host",
+        description="Run one benchmark topic, or all topics, on this host:\n\n" + listed,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("topic", nargs="?", default="all", choices=["all", *TOPICS])
     parser.add_argument("-o", dest="output", default="table", choices=["table", "json"])
-    text = "beside the coterie of this interpreter, in turns, with ratios"
+    text = "compare with the coterie release installed in PYTHON, using interleaved runs"
     parser.add_argument("--against", default="", metavar="PYTHON", help=text)
     trials = parser.add_argument_group("membership, cluster and store")
-    trials.add_argument("--full", action="store_true", help="all trials and sizes, not only a few")
-    text = "only cases with TEXT in their name"
+    trials.add_argument("--full", action="store_true", help="run all trials and sizes")
+    text = "run only the cases whose name contains TEXT"
     trials.add_argument("--only", default="", metavar="TEXT", help=text)
     curves = parser.add_argument_group("membership and store")
-    text = "write curves there, and the samples of membership"
+    text = "write plots and raw membership samples to DIR"
     curves.add_argument("--plots", type=Path, metavar="DIR", help=text)
     campaign = parser.add_argument_group("membership")
-    campaign.add_argument("--jobs", type=int, default=0, help="processes (default: one per core)")
+    campaign.add_argument(
+        "--jobs", type=int, default=0, help="worker processes (default: one per core)"
+    )
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Measure the chosen topics in order; progress goes to stderr, the figures to stdout."""
+    """Run the selected topics in order, printing progress to stderr and results to stdout."""
     topics = list(TOPICS) if args.topic == "all" else [args.topic]
 
-    def say(text: str) -> None:
+    def progress(text: str) -> None:
         print(text, file=sys.stderr, flush=True)
 
     options = {
         topic: {name: getattr(args, name) for name in names} for topic, names in OPTIONS.items()
     }
-    in_turns = args.against and args.topic != "peers"  # which has a row for it where it matters
-    taken = against.compared(topics, args.against, say) if in_turns else None
-    figures = list(taken or measure(topics, say, options))
+    # The "peers" topic does its own comparison with the other release.
+    compare_all = args.against and args.topic != "peers"
+    taken = against.compare_releases(topics, args.against, progress) if compare_all else None
+    measurements = list(taken or measure(topics, progress, options))
     if args.output == "json":
-        print(json.dumps({"machine": machine(), "figures": [asdict(each) for each in figures]}))
+        print(
+            json.dumps({"machine": machine(), "figures": [asdict(each) for each in measurements]})
+        )
     else:
-        show(figures)
+        show(measurements)
     return 0
 
 
 def measure(
-    topics: Sequence[str], say: Progress, options: Mapping[str, Mapping[str, object]]
-) -> Iterator[Figure]:
-    """The figures of each topic; its module is imported just before."""
+    topics: Sequence[str], progress: Progress, options: Mapping[str, Mapping[str, object]]
+) -> Iterator[Measurement]:
+    """Import the module of each topic when it is needed, and yield its measurements."""
     for topic in topics:
         module = import_module(f"coterie.bench.{topic}")
-        measured: Callable[..., Iterator[Figure]] = module.measure
+        measured: Callable[..., Iterator[Measurement]] = module.measure
 
-        def say_topic(text: str, topic: str = topic) -> None:
-            say(f"{topic}: {text}")
+        def topic_progress(text: str, topic: str = topic) -> None:
+            progress(f"{topic}: {text}")
 
-        yield from measured(say_topic, **options.get(topic, {}))
+        yield from measured(topic_progress, **options.get(topic, {}))
 
 
 def machine() -> dict[str, object]:
@@ -116,57 +121,59 @@ def machine() -> dict[str, object]:
 
 
 HEADINGS = ("topic", "what", "median", "lowest", "highest", "unit")
-NUMBERS = range(2, 5)
-"""The columns of numbers, aligned to the right."""
+NUMERIC_COLUMNS = range(2, 5)
+"""Indexes of the numeric columns, which are right-aligned."""
 
 
-def show(figures: Sequence[Figure]) -> None:
-    """Print a table: drawn by rich on a terminal, if it is installed, else in plain columns."""
-    rows = table(figures)
+def show(measurements: Sequence[Measurement]) -> None:
+    """Print the results, using rich if it is installed and stdout is a terminal."""
+    rows = table(measurements)
     if sys.stdout.isatty() and find_spec("rich"):
         draw(rows)
     else:
         print(aligned(rows))
 
 
-def table(figures: Sequence[Figure]) -> list[list[str]]:
-    """The headings, and a row for each figure, without columns that would be empty."""
+def table(measurements: Sequence[Measurement]) -> list[list[str]]:
+    """Return a heading row and one row per measurement, omitting empty columns."""
     rows = [[*HEADINGS, "beside", "bar"]]
-    for f in figures:
+    for f in measurements:
         numbers = [rounded(number) for number in (f.value, f.low, f.high)]
-        rows.append([f.topic, f.what, *numbers, f.unit, "; ".join(map(compared, f.beside)), f.bar])
+        rows.append(
+            [f.topic, f.what, *numbers, f.unit, "; ".join(map(format_comparison, f.beside)), f.bar]
+        )
     columns = [column for column in zip(*rows, strict=True) if any(column[1:])]
     return [list(row) for row in zip(*columns, strict=True)]
 
 
-def compared(beside: Beside) -> str:
-    """The figure of another library, and the ratio of ours to it."""
+def format_comparison(beside: Comparison) -> str:
+    """Format another product's result together with the ratio of coterie's result to it."""
     if beside.value is None or beside.ratio is None:
         return f"{beside.peer} not installed"
     return f"{beside.peer} {rounded(beside.value)} ({rounded(beside.ratio)}×)"
 
 
 def draw(rows: Sequence[Sequence[str]]) -> None:
-    """Print the table with rich, folded to the width of the terminal."""
+    """Print the table with rich, wrapped to the width of the terminal."""
     from rich.console import Console
     from rich.table import Table
 
     drawn = Table()
     headings, *others = rows
     for column, heading in enumerate(headings):
-        drawn.add_column(heading, justify="right" if column in NUMBERS else "left")
+        drawn.add_column(heading, justify="right" if column in NUMERIC_COLUMNS else "left")
     for row in others:
         drawn.add_row(*row)
     Console().print(drawn)
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> str:
-    """The table as plain text with aligned columns."""
+    """Format the table as plain text with aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []
     for row in rows:
         cells = [
-            cell.rjust(width) if column in NUMBERS else cell.ljust(width)
+            cell.rjust(width) if column in NUMERIC_COLUMNS else cell.ljust(width)
             for column, (cell, width) in enumerate(zip(row, widths, strict=True))
         ]
         lines.append("  ".join(cells).rstrip())
@@ -174,7 +181,7 @@ def aligned(rows: Sequence[Sequence[str]]) -> str:
 
 
 def rounded(number: float) -> str:
-    """A number with three significant digits: more would be noise."""
+    """Format `number` with three significant digits. Further digits would be noise."""
     if abs(number) < 100:
         return f"{number:.3g}"
     digits = len(str(int(abs(number)))) - 3

@@ -1,8 +1,8 @@
-"""Measures CRDT values: the speed of writes, reads and merges, their size, and the speed of writes
-in a member; each figure with its target.
+"""Measures CRDT write, read and merge speed, encoded size, and write speed inside a member.
 
-Every write creates its delta, as an application that sends it would need. The deltas of pycrdt are
-bytes; ours are objects that are built when they are read, so they are also measured as bytes.
+Every write produces its delta, as it would in an application that replicates it. pycrdt returns
+deltas as bytes. coterie returns lazily built objects, so writes are also measured with each delta
+encoded.
 """
 
 from __future__ import annotations
@@ -15,8 +15,17 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
-from coterie.bench.libraries import Loro, Pair, Pycrdt, asked, turns
-from coterie.bench.measure import Beside, Figure, Prepare, Progress, Run, contest, in_turns, rates
+from coterie.bench.libraries import Loro, Pair, Pycrdt, library_runs, with_library
+from coterie.bench.measure import (
+    Comparison,
+    Measurement,
+    Prepare,
+    Progress,
+    Run,
+    compare,
+    rates,
+    run_interleaved,
+)
 from coterie.bench.probe_load import member
 from coterie.crdt import Delta, LWWMap, ORSet, PNCounter
 from coterie.crdt.codec import encode
@@ -25,7 +34,7 @@ from coterie.gossip import Address, Peer
 
 ENTRIES = 100_000
 
-BARS = {
+TARGETS = {
     "LWWMap.put, each with its delta": "≥ 1.5× pycrdt (target 3×)",
     "LWWMap.put, each delta as bytes": "≥ 1× pycrdt",
     "LWWMap.update of all, one delta": "≥ 1× pycrdt (target 2×)",
@@ -45,26 +54,26 @@ BARS = {
     "memory of an LWWMap, for each entry": "≤ 450",
     "memory of an LWWMap read in key order, for each entry": "≤ 450",
 }
-"""The target of each figure with `ENTRIES` entries, in its own unit or as a ratio."""
+"""The target for each measurement at `ENTRIES` entries, as an absolute value or a ratio."""
 
 
-def measure(say: Progress) -> Iterator[Figure]:
+def measure(progress: Progress) -> Iterator[Measurement]:
     pairs = [(f"k{number:07}", f"v{number:015}") for number in range(ENTRIES)]
     speed = (puts, update, increments, elements, reads, in_key_order, merges, encodings)
     for part in (*speed, states, differences, overwritten, memory, deltas):
-        for figure in part(pairs, say):
-            yield replace(figure, bar=BARS.get(figure.what, ""))
-    yield from in_member(say)
+        for measurement in part(pairs, progress):
+            yield replace(measurement, bar=TARGETS.get(measurement.what, ""))
+    yield from in_member(progress)
 
 
-SHARING = 100
-"""Entries that share a prefix: keys that differ in their last two digits."""
+KEYS_PER_PREFIX = 100
+"""Number of keys that share a prefix. These keys differ only in their last two digits."""
 
 Pairs = Sequence[Pair]
 
 
 def filled(pairs: Pairs) -> LWWMap:
-    """A map with these entries, written one by one."""
+    """Return a map with `pairs` written one at a time."""
     entries = LWWMap("bench")
     for key, value in pairs:
         entries.put(key, value)
@@ -72,26 +81,26 @@ def filled(pairs: Pairs) -> LWWMap:
 
 
 def rate(number: int) -> Callable[[float], float]:
-    """Converts the seconds for `number` operations to operations per second."""
+    """Return a function that converts the time for `number` operations to operations per second."""
     return lambda taken: number / taken
 
 
 # Writing.
 
 
-def puts(pairs: Pairs, say: Progress) -> list[Figure]:
-    """One `put` for each entry."""
-    say("LWWMap.put")
+def puts(pairs: Pairs, progress: Progress) -> list[Measurement]:
+    """Measure one `put` per entry."""
+    progress("LWWMap.put")
     ours: dict[str, Prepare] = {
         "LWWMap.put, each with its delta": partial(put_each, pairs),
         "LWWMap.put, each delta as bytes": partial(put_each_as_bytes, pairs),
     }
-    theirs = dict([turns(Pycrdt, lambda doc: partial(doc.put_each, pairs))])
-    return contest("crdt", ours, theirs, "writes/s", rate(len(pairs)))
+    theirs = dict([library_runs(Pycrdt, lambda doc: partial(doc.put_each, pairs))])
+    return compare("crdt", ours, theirs, "writes/s", rate(len(pairs)))
 
 
 def put_each(pairs: Pairs) -> Run:
-    """Put entries one by one into a new map."""
+    """Prepare a run that puts the entries into a new map one at a time."""
     entries = LWWMap("bench")
 
     def run() -> None:
@@ -103,7 +112,7 @@ def put_each(pairs: Pairs) -> Run:
 
 
 def put_each_as_bytes(pairs: Pairs) -> Run:
-    """The same, and encode the delta of each."""
+    """Prepare a run that puts the entries one at a time and encodes each delta."""
     entries = LWWMap("bench")
 
     def run() -> None:
@@ -114,27 +123,27 @@ def put_each_as_bytes(pairs: Pairs) -> Run:
     return run
 
 
-def update(pairs: Pairs, say: Progress) -> list[Figure]:
-    """One `update` with all entries."""
-    say("LWWMap.update")
+def update(pairs: Pairs, progress: Progress) -> list[Measurement]:
+    """Measure a single `update` with all entries."""
+    progress("LWWMap.update")
     mapping: dict[str | bytes, str] = dict(pairs)
     ours: dict[str, Prepare] = {
         "LWWMap.update of all, one delta": lambda: partial(LWWMap("bench").update, mapping)
     }
-    theirs = dict([turns(Pycrdt, lambda doc: partial(doc.put_all, pairs))])
-    return contest("crdt", ours, theirs, "writes/s", rate(len(pairs)))
+    theirs = dict([library_runs(Pycrdt, lambda doc: partial(doc.put_all, pairs))])
+    return compare("crdt", ours, theirs, "writes/s", rate(len(pairs)))
 
 
-def increments(pairs: Pairs, say: Progress) -> list[Figure]:
-    """As many increments as there are entries."""
-    say("PNCounter.increment")
+def increments(pairs: Pairs, progress: Progress) -> list[Measurement]:
+    """Measure `len(pairs)` counter increments."""
+    progress("PNCounter.increment")
     ours: dict[str, Prepare] = {"PNCounter.increment": lambda: increment_each(len(pairs))}
-    theirs = dict([turns(Loro, lambda doc: partial(doc.increment_each, len(pairs)))])
-    return contest("crdt", ours, theirs, "writes/s", rate(len(pairs)))
+    theirs = dict([library_runs(Loro, lambda doc: partial(doc.increment_each, len(pairs)))])
+    return compare("crdt", ours, theirs, "writes/s", rate(len(pairs)))
 
 
 def increment_each(times: int) -> Run:
-    """Increment a new counter many times."""
+    """Prepare a run that increments a new counter `times` times."""
     counter = PNCounter("bench")
 
     def run() -> None:
@@ -145,9 +154,9 @@ def increment_each(times: int) -> Run:
     return run
 
 
-def elements(pairs: Pairs, say: Progress) -> list[Figure]:
-    """Add the keys to a set, and remove them again."""
-    say("ORSet")
+def elements(pairs: Pairs, progress: Progress) -> list[Measurement]:
+    """Measure adding the keys to a set and removing them again."""
+    progress("ORSet")
     keys = [key for key, _ in pairs]
     held: list[ORSet] = []
 
@@ -156,10 +165,11 @@ def elements(pairs: Pairs, say: Progress) -> list[Figure]:
         return partial(each, held[0].add, keys)
 
     def remove() -> Run:
-        return partial(each, held[0].remove, keys)  # what was added just now
+        # Reuse the set that the preceding `add` run filled.
+        return partial(each, held[0].remove, keys)
 
     ours: dict[str, Prepare] = {"ORSet.add": add, "ORSet.remove": remove}
-    return contest("crdt", ours, {}, "writes/s", rate(len(keys)))
+    return compare("crdt", ours, {}, "writes/s", rate(len(keys)))
 
 
 def each(operation: Callable[[str], object], keys: Sequence[str]) -> None:
@@ -171,8 +181,8 @@ def each(operation: Callable[[str], object], keys: Sequence[str]) -> None:
 # Reading.
 
 
-def reads(pairs: Pairs, say: Progress) -> list[Figure]:
-    say("LWWMap[key]")
+def reads(pairs: Pairs, progress: Progress) -> list[Measurement]:
+    progress("LWWMap[key]")
     keys = [key for key, _ in pairs]
     entries = filled(pairs)
 
@@ -184,60 +194,64 @@ def reads(pairs: Pairs, say: Progress) -> list[Figure]:
         doc.put_all(pairs)
         return lambda: partial(doc.read, keys)
 
-    theirs = dict([asked(Loro, lookups), asked(Pycrdt, lookups)])
-    return contest("crdt", {"LWWMap[key]": lambda: look_up}, theirs, "reads/s", rate(len(keys)))
+    theirs = dict([with_library(Loro, lookups), with_library(Pycrdt, lookups)])
+    return compare("crdt", {"LWWMap[key]": lambda: look_up}, theirs, "reads/s", rate(len(keys)))
 
 
-def in_key_order(pairs: Pairs, say: Progress) -> Iterator[Figure]:
-    """Read all entries in key order, and those that share a prefix."""
-    say("LWWMap in key order")
+def in_key_order(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+    """Measure a full scan in key order and prefix scans."""
+    progress("LWWMap in key order")
     entries = filled(pairs)
     ours: dict[str, Prepare] = {
         "LWWMap in key order, the first time": lambda: partial(walk, entries.fork("bench")),
         "LWWMap in key order, again": lambda: partial(walk, entries),
     }
-    yield from contest("crdt", ours, {}, "entries/s", rate(len(pairs)))
-    prefixes = [key[:-2] for key, _ in pairs[:: max(SHARING, len(pairs) // SHARING)]]
+    yield from compare("crdt", ours, {}, "entries/s", rate(len(pairs)))
+    prefixes = [
+        key[:-2] for key, _ in pairs[:: max(KEYS_PER_PREFIX, len(pairs) // KEYS_PER_PREFIX)]
+    ]
 
     def read_prefixes() -> None:
         for prefix in prefixes:
-            assert len(list(entries.prefix(prefix))) == SHARING
+            assert len(list(entries.prefix(prefix))) == KEYS_PER_PREFIX
 
-    what = f"LWWMap.prefix, {SHARING} entries"
+    what = f"LWWMap.prefix, {KEYS_PER_PREFIX} entries"
     scale = 1e6 / len(prefixes)
-    yield from contest("crdt", {what: lambda: read_prefixes}, {}, "µs", lambda taken: taken * scale)
+    yield from compare("crdt", {what: lambda: read_prefixes}, {}, "µs", lambda taken: taken * scale)
 
 
 def walk(entries: LWWMap) -> None:
-    """Read each entry."""
+    """Iterate over all entries in key order."""
     for _ in entries.range():
         pass
 
 
 CHANGES = 100
-"""Entries in a delta."""
+"""Number of entries per delta."""
 MERGES = 10
-"""Deltas merged in one run: a single merge is too short to be timed."""
+"""Number of deltas merged per run. A single merge is too fast to time."""
 
 
-# Merging, and whole states as bytes.
+# Merging and full-state encoding.
 
 
-def merges(pairs: Pairs, say: Progress) -> Iterator[Figure]:
-    """Merge a small delta into a large map, and into one of a tenth: both should take as long."""
-    say(f"LWWMap.merge of {CHANGES} entries")
+def merges(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+    """Measure merging a small delta into two maps. The time should not depend on the map size."""
+    progress(f"LWWMap.merge of {CHANGES} entries")
     sizes = [len(pairs), len(pairs) // 10]
     names = [f"LWWMap.merge of {CHANGES} entries into {size:,}" for size in sizes]
-    taken = in_turns({name: merging(pairs[:size]) for name, size in zip(names, sizes, strict=True)})
+    taken = run_interleaved(
+        {name: merging(pairs[:size]) for name, size in zip(names, sizes, strict=True)}
+    )
     for name in names:
-        yield Figure.of("crdt", name, [1e3 * each / MERGES for each in taken[name]], "ms")
+        yield Measurement.of("crdt", name, [1e3 * each / MERGES for each in taken[name]], "ms")
     many, few = (taken[name] for name in names)
     ratios = [much / little for much, little in zip(many, few, strict=True)]
-    yield Figure.of("crdt", "LWWMap.merge, the one divided by the other", ratios, "×")
+    yield Measurement.of("crdt", "LWWMap.merge, the one divided by the other", ratios, "×")
 
 
 def merging(pairs: Pairs) -> Prepare:
-    """Runs that merge the latest changes of another replica, spread over all entries."""
+    """Prepare runs that merge another replica's changes, spread evenly over the keys."""
     here = filled(pairs)
     there = here.fork("other")
     stride = len(pairs) // CHANGES
@@ -259,36 +273,36 @@ def merging(pairs: Pairs) -> Prepare:
     return prepare
 
 
-def encodings(pairs: Pairs, say: Progress) -> Iterator[Figure]:
-    """Encode and decode a whole state."""
-    say("LWWMap as bytes, and back")
+def encodings(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+    """Measure encoding and decoding a full state."""
+    progress("LWWMap as bytes, and back")
     state = filled(pairs).to_bytes()
     ours: dict[str, Prepare] = {
         "LWWMap.from_bytes": lambda: partial(LWWMap.from_bytes, state, "other")
     }
-    theirs = dict([asked(Pycrdt, partial(applying, pairs))])
-    yield from contest("crdt", ours, theirs, "entries/s", rate(len(pairs)))
+    theirs = dict([with_library(Pycrdt, partial(applying, pairs))])
+    yield from compare("crdt", ours, theirs, "entries/s", rate(len(pairs)))
 
     ours = {
         "LWWMap.to_bytes, one entry changed": encoding(pairs, new=False),
         "LWWMap.to_bytes, one entry new": encoding(pairs, new=True),
     }
-    theirs = dict([asked(Pycrdt, partial(their_encoding, pairs))])
-    yield from contest("crdt", ours, theirs, "entries/s", rate(len(pairs)))
+    theirs = dict([with_library(Pycrdt, partial(their_encoding, pairs))])
+    yield from compare("crdt", ours, theirs, "entries/s", rate(len(pairs)))
 
 
 def applying(pairs: Pairs, doc: Pycrdt) -> Prepare:
-    """Runs that apply the whole state to a new document of the other library."""
+    """Prepare runs that apply a full state to a new pycrdt document."""
     doc.put_all(pairs)
     state = doc.state()
     return lambda: partial(Pycrdt().apply, state)
 
 
 def encoding(pairs: Pairs, *, new: bool) -> Prepare:
-    """Runs that encode the whole state. One entry changes before each, so that no cached bytes
-    help.
+    """Prepare runs that encode the full state, after one write that invalidates any cached bytes.
 
-    The map keeps entries in the order of writing: a changed entry breaks it, a new one does not.
+    The map stores entries in write order. Overwriting an entry breaks that order, but adding a
+    `new` entry does not.
     """
     entries, turn = filled(pairs), count()
 
@@ -313,7 +327,7 @@ def their_encoding(pairs: Pairs, doc: Pycrdt) -> Prepare:
 
 
 KEYS = 10
-"""Keys that are overwritten many times."""
+"""Number of keys that are overwritten repeatedly."""
 REPLICAS = (1, 10, 100)
 """Numbers of replicas that have written a map."""
 
@@ -321,17 +335,17 @@ REPLICAS = (1, 10, 100)
 # Sizes do not vary between runs, so each is measured once.
 
 
-def size(what: str, ours: float, unit: str, *theirs: tuple[str, float | None]) -> Figure:
+def size(what: str, ours: float, unit: str, *theirs: tuple[str, float | None]) -> Measurement:
     beside = [
-        Beside(peer) if other is None else Beside.of(peer, [ours], [other])
+        Comparison(peer) if other is None else Comparison.of(peer, [ours], [other])
         for peer, other in theirs
     ]
-    return Figure.of("crdt", what, [ours], unit, beside)
+    return Measurement.of("crdt", what, [ours], unit, beside)
 
 
-def states(pairs: Pairs, say: Progress) -> Iterator[Figure]:
-    """The size of a whole state."""
-    say("size of a state")
+def states(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+    """Measure the size of a full state."""
+    progress("size of a state")
 
     def theirs(doc: Pycrdt | Loro) -> float:
         doc.put_all(pairs)
@@ -339,12 +353,12 @@ def states(pairs: Pairs, say: Progress) -> Iterator[Figure]:
 
     ours = len(filled(pairs).to_bytes()) / len(pairs)
     what = "state of an LWWMap, for each entry"
-    yield size(what, ours, "B", asked(Pycrdt, theirs), asked(Loro, theirs))
+    yield size(what, ours, "B", with_library(Pycrdt, theirs), with_library(Loro, theirs))
 
 
-def differences(pairs: Pairs, say: Progress) -> Iterator[Figure]:
-    """The bytes that synchronise a few changed entries among many: the digest and the delta."""
-    say("size of a difference")
+def differences(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+    """Measure the bytes of digest and delta needed to sync a few changes in a large map."""
+    progress("size of a difference")
     few = [(key, value[::-1]) for key, value in pairs[:: len(pairs) // CHANGES]][:CHANGES]
 
     def theirs(doc: Pycrdt | Loro) -> float:
@@ -360,12 +374,12 @@ def differences(pairs: Pairs, say: Progress) -> Iterator[Figure]:
         first = first.join(other)
     what = f"digest and delta, {CHANGES} entries changed"
     ours = len(digest) + len(first.to_bytes())
-    yield size(what, ours, "B", asked(Pycrdt, theirs), asked(Loro, theirs))
+    yield size(what, ours, "B", with_library(Pycrdt, theirs), with_library(Loro, theirs))
 
 
-def overwritten(pairs: Pairs, say: Progress) -> Iterator[Figure]:
-    """The size of a state after a few keys were overwritten many times."""
-    say(f"size after overwriting {KEYS} keys")
+def overwritten(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+    """Measure the size of a state after a few keys have been overwritten many times."""
+    progress(f"size after overwriting {KEYS} keys")
     again = [(pairs[number % KEYS][0], value) for number, (_, value) in enumerate(pairs)]
 
     def theirs(doc: Pycrdt | Loro) -> float:
@@ -378,15 +392,16 @@ def overwritten(pairs: Pairs, say: Progress) -> Iterator[Figure]:
 
     ours = len(filled(again).to_bytes())
     what = f"state after {len(again):,} sets of {KEYS} keys"
-    yield size(what, ours, "B", asked(Pycrdt, theirs), asked(Loro, theirs))
-    yield size(f"{what}, loro's shallow", ours, "B", asked(Loro, without_history))
+    yield size(what, ours, "B", with_library(Pycrdt, theirs), with_library(Loro, theirs))
+    yield size(f"{what}, loro's shallow", ours, "B", with_library(Loro, without_history))
 
 
-def memory(pairs: Pairs, say: Progress) -> Iterator[Figure]:
-    """The memory that Python allocates for a map, without its keys and values. The other libraries
-    allocate theirs outside of Python, so they are not compared.
+def memory(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+    """Measure the memory that Python allocates for a map, excluding its keys and values.
+
+    The other libraries allocate outside Python, so they are not compared.
     """
-    say("memory of a map")
+    progress("memory of a map")
     gc.collect()
     tracemalloc.start()
     try:
@@ -402,14 +417,14 @@ def memory(pairs: Pairs, say: Progress) -> Iterator[Figure]:
 
 
 def allocated() -> int:
-    """Bytes in use now, after a garbage collection."""
+    """Run a garbage collection and return the number of bytes in use."""
     gc.collect()
     return tracemalloc.get_traced_memory()[0]
 
 
-def deltas(pairs: Pairs, say: Progress) -> Iterator[Figure]:
-    """The size of the delta of one `put`, in maps that 1 to 100 replicas have written."""
-    say("size of a delta")
+def deltas(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+    """Measure the delta size of one `put` in maps written by 1 to 100 replicas."""
+    progress("size of a delta")
     each = pairs[: max(1, len(pairs) // max(REPLICAS))]
     for replicas in REPLICAS:
         entries = LWWMap("replica 00")
@@ -430,35 +445,35 @@ BATCH = 100
 Write = Callable[[int], object]
 
 
-# Writes in the store of a member. It is driven as `coterie.gossip` requires: after each batch of
-# writes the driver wakes it and takes its effects. There are no other members, so the figure
-# includes the write, its entry in the log for anti-entropy and its persistence, but no sending.
+# Writes to a member's store. As `coterie.gossip` requires, the driver wakes the peer and collects
+# its effects after each batch. There are no other members, so the result includes the write, its
+# anti-entropy log entry and persistence, but no sending.
 
 
-def in_member(say: Progress) -> Iterator[Figure]:
+def in_member(progress: Progress) -> Iterator[Measurement]:
     cases: dict[str, Callable[[Peer], Write]] = {
         "LWWMap.put of a new key, in a member": lambda peer: puts_in(peer.map("m")),
         "PNCounter.increment, in a member": lambda peer: peer.counter("c").increment,
         "ORSet.add of a new element, in a member": lambda peer: adds_in(peer.set("s")),
     }
     for what, collection in cases.items():
-        say(what)
+        progress(what)
         samples = rates(partial(driven, collection), WRITES)
-        yield Figure.of("crdt", what, samples, "writes/s")
+        yield Measurement.of("crdt", what, samples, "writes/s")
 
 
 def puts_in(values: LWWMap) -> Write:
-    """A new key with every call."""
+    """Return a function that writes a new key on each call."""
     return lambda number: values.put(f"key {number}", number)
 
 
 def adds_in(elements: ORSet) -> Write:
-    """A new element with every call."""
+    """Return a function that adds a new element on each call."""
     return lambda number: elements.add(f"element {number}")
 
 
 def driven(collection: Callable[[Peer], Write]) -> Write:
-    """Writes to a collection of a new member, which is woken after each `BATCH`."""
+    """Return a function that writes to a new member and wakes it after every `BATCH` writes."""
     peer = member("bench", b"bench", Address("127.0.0.1", 7847))
     peer.start(time.monotonic_ns(), join=[])
     write = collection(peer)

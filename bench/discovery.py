@@ -1,5 +1,5 @@
-"""Measures services: how fast a failed check is known, what many instances cost, and look-ups, and
-questions from other processes.
+"""Measures service discovery: check propagation, memory per instance, lookups and DNS/HTTP
+queries.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ import trio.lowlevel
 from coterie import Node
 from coterie.bench import many_services
 from coterie.bench.agents import Agents, wait_for
-from coterie.bench.http import answer, connected, request
-from coterie.bench.measure import RUNS, Figure, Progress, rates
+from coterie.bench.http import connected, read_response, request
+from coterie.bench.measure import RUNS, Measurement, Progress, rates
 from coterie.bench.store_members import Members
 from coterie.gossip import Address
 
 MEMBERS = 5
 INSTANCES = 10_000
-"""Instances of all members together."""
+"""Total number of service instances across all members."""
 SERVICES = 100
 CALLS = 500
 
-of = partial(Figure.of, "discovery")
+of = partial(Measurement.of, "discovery")
 
 
-def measure(say: Progress) -> Iterator[Figure]:
+def measure(progress: Progress) -> Iterator[Measurement]:
     with Members(MEMBERS) as members:
         owner, *others = members.running
-        say("a check fails")
+        progress("a check fails")
         taken = []
         for _ in range(RUNS):
-            owner.call(offer_checked)
+            owner.call(register_with_ttl_check)
             for member in members.running:
                 member.call(until_status, "passing")
             for member in members.running:
@@ -49,44 +49,44 @@ def measure(say: Progress) -> Iterator[Figure]:
             taken.append((max(knew) - min(knew)) * 1000)
         what = f"a failed check: from the first of {MEMBERS} members that knows to the last"
         yield of(what, taken, "ms", bar="≤ 50")
-        owner.call(withdraw)
+        owner.call(deregister_checked)
 
-        say(f"{INSTANCES:,} instances are registered")
+        progress(f"{INSTANCES:,} instances are registered")
         reader = others[-1]
         before = reader.memory
         owners = members.running[:-1]
         for number, member in enumerate(owners):
-            member.call(offer_many, number, INSTANCES // len(owners))
+            member.call(register_many, number, INSTANCES // len(owners))
         wait_for(lambda: reader.call(count) == INSTANCES, "for all instances")
         more = reader.memory - before
         yield of(f"memory of a member for {INSTANCES:,} instances", [more], "MiB", bar="≤ 20")
         each = INSTANCES // SERVICES
         for what, samples in reader.call(look_up).items():
             yield of(f"{what}, of {each} instances", samples, "/s")
-    yield from many_services.measure(say)
-    yield from questions(say)
+    yield from many_services.measure(progress)
+    yield from measure_queries(progress)
 
 
-async def offer_checked(node: Node) -> None:
-    """Register a service whose program stops to report."""
+async def register_with_ttl_check(node: Node) -> None:
+    """Register a service with a TTL check that passes once and then expires."""
     node.services.register("checked", port=80, check={"ttl": "1s"})
     node.services.report("service:checked", "passing")
 
 
 async def until_status(node: Node, status: str) -> float:
-    """When this member knows that the service has this status."""
+    """Wait until this member sees the service in `status`, and return the current time."""
     async for instances in node.services.watch("checked"):
         if instances and instances[0].status == status:
             break
     return time.time()
 
 
-async def withdraw(node: Node) -> None:
+async def deregister_checked(node: Node) -> None:
     node.services.deregister("checked")
 
 
-async def offer_many(node: Node, member: int, number: int) -> None:
-    """Register many instances, as teams describe theirs."""
+async def register_many(node: Node, member: int, number: int) -> None:
+    """Register `number` instances with realistic tags and metadata."""
     for at in range(number):
         node.services.register(
             f"service-{at % SERVICES}",
@@ -106,7 +106,7 @@ async def count(node: Node) -> int:
 
 
 async def look_up(node: Node) -> dict[str, list[float]]:
-    """Look-ups a second."""
+    """Measure lookups per second."""
     services = node.services
     return {
         "healthy instances": rates(lambda: lambda _: services.healthy("service-7"), CALLS),
@@ -114,25 +114,25 @@ async def look_up(node: Node) -> dict[str, list[float]]:
     }
 
 
-ASKED_SERVICES = 50
-ASKED_INSTANCES = 3
-"""Services of the agent that is asked by other processes, and instances of each."""
-DNS_QUESTIONS = 20_000
-"""Questions of one run."""
-HTTP_QUESTIONS = 5_000
+QUERIED_SERVICES = 50
+INSTANCES_PER_SERVICE = 3
+"""Number of instances per service on the queried agent."""
+DNS_QUERIES = 20_000
+"""Number of DNS queries per run."""
+HTTP_QUERIES = 5_000
 IN_FLIGHT = 32
-"""Questions that wait for their answers at a time."""
+"""Number of concurrent queries."""
 HEALTHY = "/v1/health/service/web-{}?passing"
-PARKED = 5_000
-"""Clients that wait for a change, as many for each service."""
+BLOCKING_QUERIES = 5_000
+"""Number of blocking queries, divided evenly among the services."""
 
 
-class Asked:
-    """An agent that answers both kinds of questions."""
+class DiscoveryAgent:
+    """An agent that serves both DNS and the Consul HTTP API."""
 
     def __init__(self, cluster: Agents) -> None:
-        doors = ("--dns", "127.0.0.1:0", "--consul", "127.0.0.1:0")
-        self.agent = cluster.fork([], *doors)
+        listen_options = ("--dns", "127.0.0.1:0", "--consul", "127.0.0.1:0")
+        self.agent = cluster.fork([], *listen_options)
         log = self.agent.log
         wait_for(lambda: self.agent.is_ready() and "Consul's" in log.read_text(), "for the agent")
         found = re.search(
@@ -142,104 +142,103 @@ class Asked:
         self.dns, self.consul = Address.parse(found[1]), found[2]
 
     def register(self, service: str, tag: str = "a") -> None:
-        """Register the instances of a service, with a tag."""
+        """Register the instances of `service` with `tag`."""
         with connected(self.consul) as connection:
-            for number in range(ASKED_INSTANCES):
+            for number in range(INSTANCES_PER_SERVICE):
                 body = {"Name": service, "ID": f"{service}-{number}", "Port": 8000 + number}
                 body |= {"Address": f"127.0.0.{number + 1}", "Tags": [tag]}
                 path = "/v1/agent/service/register"
                 connection.sendall(request("PUT", path, json.dumps(body)))
-                answer(connection)
+                read_response(connection)
 
 
-# Questions for services: by DNS, over Consul's HTTP interface, and those that wait. Rates are
-# answers for each second of CPU time that the agent used, so the speed of the asking process does
-# not count.
+# Service queries over DNS and Consul's HTTP API, including blocking queries. Rates are responses
+# per second of the agent's CPU time, so the speed of the client does not matter.
 
 
-def questions(say: Progress) -> Iterator[Figure]:
+def measure_queries(progress: Progress) -> Iterator[Measurement]:
     topic = "discovery"
     with Agents() as cluster:
-        agent = Asked(cluster)
-        for number in range(ASKED_SERVICES):
+        agent = DiscoveryAgent(cluster)
+        for number in range(QUERIED_SERVICES):
             agent.register(f"web-{number}")
-        say(f"{DNS_QUESTIONS} questions by DNS, {RUNS} times")
+        progress(f"{DNS_QUERIES} DNS queries, {RUNS} times")
         rates = [by_dns(agent) for _ in range(RUNS)]
-        yield Figure.of(topic, "answers by DNS", rates, "/s of a core", bar="≥ 3,000")
-        say(f"{HTTP_QUESTIONS} questions for healthy instances over HTTP, {RUNS} times")
+        yield Measurement.of(topic, "answers by DNS", rates, "/s of a core", bar="≥ 3,000")
+        progress(f"{HTTP_QUERIES} HTTP health queries, {RUNS} times")
         rates = [over_http(agent) for _ in range(RUNS)]
-        yield Figure.of(topic, "answers over HTTP", rates, "/s of a core", bar="≥ 2,000")
-        say(f"{PARKED} clients that wait")
+        yield Measurement.of(topic, "answers over HTTP", rates, "/s of a core", bar="≥ 2,000")
+        progress(f"{BLOCKING_QUERIES} blocking queries")
         yield from waiting(agent, cluster)
 
 
-def by_dns(agent: Asked) -> float:
-    """Answers to SRV questions, for each second of the agent's CPU time."""
-    asked = [
+def by_dns(agent: DiscoveryAgent) -> float:
+    """Return the number of SRV responses per second of the agent's CPU time."""
+    queries = [
         b"\0\0\1\0\0\1\0\0\0\0\0\0" + name(f"web-{number}.service.consul") + b"\0\x21\0\1"
-        for number in range(ASKED_SERVICES)
+        for number in range(QUERIED_SERVICES)
     ]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.connect(agent.dns)
         sock.settimeout(10)
         began = agent.agent.cpu_seconds()
-        for first in range(0, DNS_QUESTIONS, IN_FLIGHT):
+        for first in range(0, DNS_QUERIES, IN_FLIGHT):
             for number in range(first, first + IN_FLIGHT):
-                sock.send(asked[number % ASKED_SERVICES])
+                sock.send(queries[number % QUERIED_SERVICES])
             for _ in range(IN_FLIGHT):
                 data = sock.recv(4096)
-                assert data[7] == ASKED_INSTANCES, "not all instances were in the answer"
-        return DNS_QUESTIONS / (agent.agent.cpu_seconds() - began)
+                assert data[7] == INSTANCES_PER_SERVICE, "the response is missing instances"
+        return DNS_QUERIES / (agent.agent.cpu_seconds() - began)
 
 
 def name(text: str) -> bytes:
-    """A name as DNS messages have it."""
+    """Encode a domain name in DNS wire format."""
     return b"".join(bytes([len(part)]) + part.encode() for part in text.split(".")) + b"\0"
 
 
-def over_http(agent: Asked) -> float:
-    """Answers to requests for healthy instances, for each second of the agent's CPU time."""
+def over_http(agent: DiscoveryAgent) -> float:
+    """Return the number of health responses per second of the agent's CPU time."""
     with ExitStack() as stack:
         connections = [stack.enter_context(connected(agent.consul)) for _ in range(IN_FLIGHT)]
         began = agent.agent.cpu_seconds()
-        for first in range(0, HTTP_QUESTIONS, IN_FLIGHT):
+        for first in range(0, HTTP_QUERIES, IN_FLIGHT):
             for number, connection in enumerate(connections, first):
-                connection.sendall(request("GET", HEALTHY.format(number % ASKED_SERVICES)))
+                connection.sendall(request("GET", HEALTHY.format(number % QUERIED_SERVICES)))
             for connection in connections:
-                answer(connection)
-        return HTTP_QUESTIONS / (agent.agent.cpu_seconds() - began)
+                read_response(connection)
+        return HTTP_QUERIES / (agent.agent.cpu_seconds() - began)
 
 
-def waiting(agent: Asked, stack: ExitStack) -> Iterator[Figure]:
-    """What clients that wait cost, and how soon those of one service hear of its change."""
+def waiting(agent: DiscoveryAgent, stack: ExitStack) -> Iterator[Measurement]:
+    """Measure the memory per blocking query, and how quickly a change wakes a service's clients."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     indexes = []
     with connected(agent.consul) as connection:
-        for number in range(ASKED_SERVICES):
+        for number in range(QUERIED_SERVICES):
             connection.sendall(request("GET", HEALTHY.format(number)))
-            indexes.append(answer(connection).headers["X-Consul-Index"])
+            indexes.append(read_response(connection).headers["X-Consul-Index"])
     before = agent.agent.mebibytes("Private_")
     parked = []
-    for number in range(PARKED):
+    for number in range(BLOCKING_QUERIES):
         connection = stack.enter_context(connected(agent.consul))
-        path, index = HEALTHY.format(number % ASKED_SERVICES), indexes[number % ASKED_SERVICES]
+        path, index = HEALTHY.format(number % QUERIED_SERVICES), indexes[number % QUERIED_SERVICES]
         connection.sendall(request("GET", f"{path}&wait=10m&index={index}"))
         parked.append(connection)
     settle(agent)
-    taken = (agent.agent.mebibytes("Private_") - before) * 1024 / PARKED
-    yield Figure.of("discovery", "memory of a client that waits", [taken], "KiB", bar="≤ 32")
+    taken = (agent.agent.mebibytes("Private_") - before) * 1024 / BLOCKING_QUERIES
+    yield Measurement.of("discovery", "memory of a client that waits", [taken], "KiB", bar="≤ 32")
     began = time.perf_counter()
     agent.register("web-0", "changed")
-    heard = answered(parked[::ASKED_SERVICES])
+    responses = answered(parked[::QUERIED_SERVICES])
     elapsed = 1000 * (time.perf_counter() - began)
-    what = f"all {heard} clients of one of {ASKED_SERVICES} services hear of its change"
-    yield Figure.of("discovery", what, [elapsed], "ms")
-    assert not answered(parked[1::ASKED_SERVICES], seconds=0.0), "others were woken, too"
+    what = f"all {responses} clients of one of {QUERIED_SERVICES} services hear of its change"
+    yield Measurement.of("discovery", what, [elapsed], "ms")
+    assert not answered(parked[1::QUERIED_SERVICES], seconds=0.0), "clients of another service woke"
 
 
-def settle(agent: Asked) -> None:
-    """Wait until the agent has read all that was sent: it needs hardly any CPU time then."""
+def settle(agent: DiscoveryAgent) -> None:
+    """Wait until the agent is nearly idle, which means that it has read all requests."""
     used = agent.agent.cpu_seconds()
     while True:
         time.sleep(0.5)
@@ -249,13 +248,13 @@ def settle(agent: Asked) -> None:
 
 
 def answered(connections: Sequence[socket.socket], seconds: float = 10.0) -> int:
-    """How many of these get an answer in time."""
-    heard = 0
+    """Return how many of `connections` become readable, waiting up to `seconds` for the next."""
+    responses = 0
     with selectors.DefaultSelector() as selector:
         for connection in connections:
             selector.register(connection, selectors.EVENT_READ)
-        while heard < len(connections) and (ready := selector.select(seconds)):
+        while responses < len(connections) and (ready := selector.select(seconds)):
             for key, _ in ready:
                 selector.unregister(key.fileobj)
-            heard += len(ready)
-    return heard
+            responses += len(ready)
+    return responses

@@ -1,7 +1,7 @@
-"""Measures nodes embedded in programs: calls, start, and what a busy program does to them.
+"""Measures embedded nodes: call latency, startup time, and the effect of a CPU-bound application.
 
-Two processes on this machine: the one that measures, and a worker that answers it. Where redis-py
-and redis-server are installed, the same calls go to a local server in turns with ours.
+The measuring process forms a cluster with one worker process on the same host. If redis-py and
+redis-server are installed, equivalent calls to a local Redis server are interleaved.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from typing import Any
 
 from coterie import AsyncioNode, BlockingNode, Config
 from coterie.bench.agents import wait_for
-from coterie.bench.measure import RUNS, Figure, Prepare, Progress, contest
+from coterie.bench.measure import RUNS, Measurement, Prepare, Progress, compare
 from coterie.node import EntryPut, MemberSuspected
 
 CALLS = 5_000
-"""Calls of one run."""
+"""Number of calls per run."""
 
 WRITES = 400
-"""Writes that are read in the other process."""
+"""Number of writes whose replication latency is measured."""
 
 BUSY_SECONDS = 10.0
-"""Seconds for which the program computes or blocks."""
+"""How long the application keeps the CPU busy."""
 
 THREADS = 8
 
@@ -44,21 +44,21 @@ def config(name: str, *others: Any) -> Config:
     return Config(name=name, bind="127.0.0.1:0", profile="local", join=join)
 
 
-def measure(say: Progress) -> Iterator[Figure]:
-    say("import, start and memory")
-    yield from beginnings()
+def measure(progress: Progress) -> Iterator[Measurement]:
+    progress("import, start and memory")
+    yield from startup_costs()
     with BlockingNode(config("here")) as node, worker(OTHER, str(node.address)):
         node.sync(acks=2, timeout=20)
-        say("calls of a BlockingNode")
+        progress("calls of a BlockingNode")
         yield from calls(node)
-    say("calls of an AsyncioNode")
+    progress("calls of an AsyncioNode")
     yield asyncio.run(writes_under_asyncio())
-    say("writes that another process reads")
+    progress("writes that another process reads")
     yield from visible()
-    say(f"a program that is busy for {BUSY_SECONDS:g} s")
+    progress(f"a program that is busy for {BUSY_SECONDS:g} s")
     yield from busy()
-    say(f"{WORKERS} workers that start at once")
-    yield together()
+    progress(f"{WORKERS} workers that start at once")
+    yield concurrent_start()
 
 
 BEGINS = """
@@ -75,25 +75,25 @@ with BlockingNode(Config(name="a", bind="127.0.0.1:0")) as node:
 """
 
 
-def beginnings() -> Iterator[Figure]:
-    """What a program pays for a node."""
+def startup_costs() -> Iterator[Measurement]:
+    """Measure the import time, startup time and memory of a node."""
     taken = [[float(each) for each in run(BEGINS).split()] for _ in range(RUNS)]
     loads, starts, memory = zip(*taken, strict=True)
     names = "import of BlockingNode", "start until the first write"
     for what, samples, bar in zip(names, (loads, starts), ("≤ 150", "≤ 300"), strict=True):
-        yield Figure.of("embed", what, [1e3 * x for x in samples], "ms", bar=bar)
+        yield Measurement.of("embed", what, [1e3 * x for x in samples], "ms", bar=bar)
     sizes = [x / 1024 for x in memory]
-    yield Figure.of("embed", "private memory of a node", sizes, "MiB", bar="≤ 22")
+    yield Measurement.of("embed", "private memory of a node", sizes, "MiB", bar="≤ 22")
 
 
 def run(program: str, *args: str, python: Sequence[str] = (sys.executable,)) -> str:
-    """What another process of Python prints."""
+    """Run `program` in a new Python process and return its output."""
     command = [*python, "-c", program, *args]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
 def repeat(call: Callable[[], object], threads: int = 1) -> Prepare:
-    """Runs of `CALLS` calls, or of the part of one of several threads."""
+    """Prepare runs that make one thread's share of `CALLS` calls."""
 
     def runs() -> None:
         for _ in range(CALLS // threads):
@@ -103,11 +103,11 @@ def repeat(call: Callable[[], object], threads: int = 1) -> Prepare:
 
 
 def micro(seconds: float) -> float:
-    """The microseconds of one call, from the seconds of a run."""
+    """Convert the duration of a run in seconds to microseconds per call."""
     return 1e6 * seconds / CALLS
 
 
-def calls(node: BlockingNode) -> Iterator[Figure]:
+def calls(node: BlockingNode) -> Iterator[Measurement]:
     node.map("config")["theme"] = "dark"
     visits = node.counter("visits")
 
@@ -127,18 +127,19 @@ def calls(node: BlockingNode) -> Iterator[Figure]:
         get = server and repeat(lambda: server.get("theme"))
         increment = server and repeat(lambda: server.incr("visits"))
         read = {'node.map("config")["theme"]': repeat(lambda: node.map("config")["theme"])}
-        yield from contest("embed", read, {"redis GET": get}, "µs", micro, "≤ 3")
+        yield from compare("embed", read, {"redis GET": get}, "µs", micro, "≤ 3")
         write = {
             "increment of a counter": repeat(visits.increment),
             "the same in four threads": in_threads,
         }
-        yield from contest("embed", write, {"redis INCR": increment}, "µs", micro, "≤ 30")
+        yield from compare("embed", write, {"redis INCR": increment}, "µs", micro, "≤ 30")
 
 
 @contextmanager
-def redis(*more: str) -> Iterator[Any]:
-    """A client of a Redis server of its own, with `more` options; None when either is not
-    installed.
+def redis(*extra_options: str) -> Iterator[Any]:
+    """Start a private Redis server with `extra_options` options and yield a client.
+
+    Yields None if redis-server or redis-py is not installed.
     """
     program = which("redis-server")
     if program is None or find_spec("redis") is None:
@@ -146,9 +147,19 @@ def redis(*more: str) -> Iterator[Any]:
         return
     import redis as library  # type: ignore[import-not-found, unused-ignore]
 
-    with tempfile.TemporaryDirectory() as folder:
-        path = str(Path(folder) / "redis.sock")
-        options = ["--port", "0", "--unixsocket", path, "--save", "", "--dir", folder, *more]
+    with tempfile.TemporaryDirectory() as directory:
+        path = str(Path(directory) / "redis.sock")
+        options = [
+            "--port",
+            "0",
+            "--unixsocket",
+            path,
+            "--save",
+            "",
+            "--dir",
+            directory,
+            *extra_options,
+        ]
         server = subprocess.Popen([program, *options], stdout=subprocess.DEVNULL)
         try:
             client = library.Redis(unix_socket_path=path)
@@ -163,8 +174,8 @@ def redis(*more: str) -> Iterator[Any]:
             server.wait()
 
 
-async def writes_under_asyncio() -> Figure:
-    """What a write takes from the program's event loop."""
+async def writes_under_asyncio() -> Measurement:
+    """Measure how long a write blocks the application's event loop."""
     samples = []
     async with AsyncioNode(config("here")) as node:
         with worker(OTHER, str(node.address)):
@@ -176,7 +187,7 @@ async def writes_under_asyncio() -> Figure:
                     visits.increment()
                 samples.append(1e6 * (time.perf_counter() - began) / CALLS)
                 await asyncio.sleep(0.05)
-    return Figure.of("embed", "increment under asyncio", samples, "µs", bar="≤ 30")
+    return Measurement.of("embed", "increment under asyncio", samples, "µs", bar="≤ 30")
 
 
 OTHER = """
@@ -202,7 +213,7 @@ with BlockingNode(config) as node:
 
 @contextmanager
 def worker(program: str, *args: str) -> Iterator[None]:
-    """Another process of Python, which is ended with the block."""
+    """Run `program` in a new Python process, and kill the process when the block exits."""
     process = subprocess.Popen([sys.executable, "-c", program, *args])
     try:
         yield
@@ -211,8 +222,8 @@ def worker(program: str, *args: str) -> Iterator[None]:
         process.wait()
 
 
-def visible() -> Iterator[Figure]:
-    """The time from a write until another process has read it."""
+def visible() -> Iterator[Measurement]:
+    """Measure the time from a write until another process has read it."""
     with BlockingNode(config("writer")) as node, worker(READER, str(node.address)):
         wait_for(lambda: node.flag("reads").value, "for the reader")
         answers = node.watch("answers")
@@ -224,9 +235,9 @@ def visible() -> Iterator[Figure]:
                 pass
             taken.append(change.value / 1e6)
             time.sleep(0.005)
-    yield Figure.of("embed", "write until another process reads it", taken, "ms", bar="≤ 5")
+    yield Measurement.of("embed", "write until another process reads it", taken, "ms", bar="≤ 5")
     tail = quantiles(taken, n=100)[-1]
-    yield Figure.of("embed", "the same, 99th percentile", [tail], "ms", bar="≤ 50")
+    yield Measurement.of("embed", "the same, 99th percentile", [tail], "ms", bar="≤ 50")
 
 
 BUSY_PROGRAM = """
@@ -247,8 +258,8 @@ with BlockingNode(config) as node:
 """
 
 
-def busy() -> Iterator[Figure]:
-    """How often another member suspects one whose program computes all the time."""
+def busy() -> Iterator[Measurement]:
+    """Count how often a member is suspected while its application is CPU-bound."""
     with BlockingNode(config("watches")) as node:
         for threads in (1, THREADS):
             events = node.events()
@@ -258,7 +269,7 @@ def busy() -> Iterator[Figure]:
                 while True:
                     suspected += isinstance(events.get(timeout=0.1), MemberSuspected)
             what = f"suspicions, {threads} threads of pure Python"
-            yield Figure.of("embed", what, [suspected], "", bar="0")
+            yield Measurement.of("embed", what, [suspected], "", bar="0")
 
 
 LOCAL = """
@@ -273,8 +284,8 @@ with BlockingNode(Config.local(sys.argv[1])) as node:
 """
 
 
-def together() -> Figure:
-    """The time from the last start of several local workers until each sees all."""
+def concurrent_start() -> Measurement:
+    """Measure the time from the start of the last local worker until all workers see each other."""
     name = f"bench-{time.time_ns()}"
     command = [sys.executable, "-c", LOCAL, name, str(WORKERS)]
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -286,4 +297,4 @@ def together() -> Figure:
             worker.communicate("")
     took = max(seen for _, seen in times) - max(up for up, _ in times)
     what = f"{WORKERS} local workers, from the last start until all see all"
-    return Figure.of("embed", what, [took], "s", bar="≤ 1")
+    return Measurement.of("embed", what, [took], "s", bar="≤ 1")

@@ -1,9 +1,9 @@
-"""Adapters for the CRDT libraries that our values are compared with.
+"""Wrappers for the CRDT libraries that coterie is compared with.
 
-Both are written in Rust with a Python binding, are made for texts and trees, and keep the whole
-history; ours keeps none. Each method contains a whole loop without any of our code, so the measured
-time is that of their users. They are in the extra `bench`: `pip install -e '.[bench]'`. Without it,
-their columns say "not installed".
+Both libraries are written in Rust with Python bindings, are designed for text and trees, and keep
+the full history, which coterie does not. Each method contains a complete loop with no coterie code,
+so the measured time is what the library's users would see. Install the libraries with `pip install
+-e '.[bench]'`; otherwise their columns show "not installed".
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Pycrdt:
         self._map = self._doc.get("m", type=pycrdt.Map)
 
     def put_each(self, pairs: Iterable[Pair]) -> None:
-        """Set entries in a transaction each, and take the update of each as bytes."""
+        """Set each entry in its own transaction, and read each update as bytes."""
         subscription = self._doc.observe(lambda event: event.update)
         entries = self._map
         for key, value in pairs:
@@ -48,7 +48,7 @@ class Pycrdt:
             entries[key]
 
     def state(self) -> bytes:
-        """The update from nothing."""
+        """Return the full state, encoded as an update to an empty document."""
         return bytes(self._doc.get_update())
 
     def apply(self, state: bytes) -> None:
@@ -85,18 +85,18 @@ class Loro:
             get(key)
 
     def increment_each(self, times: int) -> None:
-        """Increment a counter, in one transaction each."""
+        """Increment a counter `times` times, with one transaction per increment."""
         increment, commit = self._doc.get_counter("c").increment, self._doc.commit
         for _ in range(times):
             increment(1)
             commit()
 
     def state(self) -> bytes:
-        """A snapshot, with its history."""
+        """Return a snapshot that includes the history."""
         return self._export(self._loro.ExportMode.Snapshot())
 
     def shallow_state(self) -> bytes:
-        """A snapshot without history: replicas that have only older states cannot use it."""
+        """Return a snapshot without history, which replicas with older states cannot merge."""
         return self._export(self._loro.ExportMode.ShallowSnapshot(self._doc.oplog_frontiers))
 
     def digest(self) -> bytes:
@@ -114,15 +114,21 @@ L = TypeVar("L", Pycrdt, Loro)
 T = TypeVar("T")
 
 
-def asked(library: type[L], ask: Callable[[L], T]) -> tuple[str, T | None]:
-    """The name of a library, and the result of `ask` for a new document; None if not installed."""
+def with_library(library: type[L], action: Callable[[L], T]) -> tuple[str, T | None]:
+    """Return the library's name and the result of `action` on a new document.
+
+    The result is None if the library is not installed.
+    """
     try:
         import_module(library.NAME)
     except ImportError:
         return library.NAME, None
-    return library.NAME, ask(library())
+    return library.NAME, action(library())
 
 
-def turns(library: type[L], use: Callable[[L], Run]) -> tuple[str, Prepare | None]:
-    """The name of a library, and its runs, each with a new document; None if not installed."""
-    return asked(library, lambda _: lambda: use(library()))
+def library_runs(library: type[L], use: Callable[[L], Run]) -> tuple[str, Prepare | None]:
+    """Return the library's name and runs that each use a new document.
+
+    The runs are None if the library is not installed.
+    """
+    return with_library(library, lambda _: lambda: use(library()))

@@ -1,7 +1,7 @@
-"""Takes figures: several runs of each, reported as their median with the extremes.
+"""Timing helpers. Each measurement is the median of several runs, reported with its range.
 
-When other libraries are compared, their runs alternate with ours in one process: the speed of a
-shared machine changes, and both must be measured under the same conditions.
+Runs of other libraries are interleaved with coterie's in the same process, because the speed of a
+shared host varies and both must be measured under the same conditions.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from statistics import median
 from time import perf_counter
 
 Progress = Callable[[str], None]
-"""Called with a line about what is measured now."""
+"""Callback that receives a progress message."""
 
 Run = Callable[[], object]
 """The operation that is timed."""
@@ -25,26 +25,30 @@ RUNS = 7
 
 
 @dataclass(frozen=True, slots=True)
-class Beside:
-    """The same figure of another library; without numbers when that is not installed."""
+class Comparison:
+    """The same measurement for another product. The numbers are None if it is not installed."""
 
     peer: str
     value: float | None = None
     low: float | None = None
     high: float | None = None
     ratio: float | None = None
-    """The median of the ratios of our samples to theirs, each from the same turn."""
+    """The median of the per-round ratios of coterie's sample to the other product's sample."""
 
     @classmethod
-    def of(cls, peer: str, ours: Sequence[float], theirs: Sequence[float]) -> Beside:
-        """Compare samples of both, taken in turns."""
+    def of(cls, peer: str, ours: Sequence[float], theirs: Sequence[float]) -> Comparison:
+        """Compare two lists of interleaved samples."""
         ratio = median(mine / other for mine, other in zip(ours, theirs, strict=True))
         return cls(peer, median(theirs), min(theirs), max(theirs), ratio)
 
 
 @dataclass(frozen=True, slots=True)
-class Figure:
-    """One measured quantity: `value` is the median of the runs, `low` and `high` their extremes."""
+class Measurement:
+    """One measured quantity: the median `value` of the runs, and their range `low` to `high`.
+
+    The field names appear in the JSON output. `what` is the label, which `--against` uses to match
+    measurements across releases, and `beside` holds the results of other products.
+    """
 
     topic: str
     what: str
@@ -52,9 +56,9 @@ class Figure:
     unit: str
     low: float
     high: float
-    beside: tuple[Beside, ...] = ()
+    beside: tuple[Comparison, ...] = ()
     bar: str = ""
-    """The target, for a reader to compare with."""
+    """The target value. It is only displayed, never enforced."""
 
     @classmethod
     def of(
@@ -63,19 +67,19 @@ class Figure:
         what: str,
         samples: Iterable[float],
         unit: str,
-        beside: Iterable[Beside] = (),
+        beside: Iterable[Comparison] = (),
         bar: str = "",
-    ) -> Figure:
-        """The figure of one or more samples."""
+    ) -> Measurement:
+        """Summarize one or more samples."""
         taken = sorted(samples)
         return cls(topic, what, median(taken), unit, taken[0], taken[-1], tuple(beside), bar)
 
 
 def rates(prepare: Callable[[], Callable[[int], object]], count: int) -> list[float]:
-    """Calls per second of an operation, for each run.
+    """Return the calls per second of an operation, for each run.
 
-    `prepare` runs outside the measured time, and returns the operation, which is called with 0, 1,
-    … `count` - 1.
+    `prepare` is not timed. It returns the operation, which is called with each number in
+    `range(count)`.
     """
     taken = []
     for _ in range(RUNS):
@@ -88,18 +92,19 @@ def rates(prepare: Callable[[], Callable[[int], object]], count: int) -> list[fl
 
 
 def seconds(prepare: Prepare) -> float:
-    """The seconds of one run, after a garbage collection."""
+    """Run a garbage collection, then time one run."""
     run = prepare()
     gc.collect()
     began = perf_counter()
-    kept = run()  # kept, so that freeing the result is not part of the measured time
+    # Hold on to the result, so that freeing it is not timed.
+    kept = run()
     elapsed = perf_counter() - began
     del kept
     return elapsed
 
 
-def in_turns(contestants: Mapping[str, Prepare]) -> dict[str, list[float]]:
-    """The seconds of `RUNS` runs of each contestant, which take turns."""
+def run_interleaved(contestants: Mapping[str, Prepare]) -> dict[str, list[float]]:
+    """Time `RUNS` interleaved runs of each contestant, in seconds."""
     taken: dict[str, list[float]] = {name: [] for name in contestants}
     for _ in range(RUNS):
         for name, prepare in contestants.items():
@@ -107,39 +112,40 @@ def in_turns(contestants: Mapping[str, Prepare]) -> dict[str, list[float]]:
     return taken
 
 
-def contest(
+def compare(
     topic: str,
     ours: Mapping[str, Prepare],
     theirs: Mapping[str, Prepare | None],
     unit: str,
     scale: Callable[[float], float],
     bar: str = "",
-) -> list[Figure]:
-    """A figure for each of `ours`, compared with each of `theirs` (None: not installed).
+) -> list[Measurement]:
+    """Measure each of `ours`, and compare it with each of `theirs`.
 
-    `scale` converts the seconds of a run to the unit of the figure.
+    None in `theirs` marks a product that is not installed. `scale` converts the seconds of a run to
+    `unit`.
     """
     present = {peer: prepare for peer, prepare in theirs.items() if prepare is not None}
     taken = {
         name: [scale(each) for each in samples]
-        for name, samples in in_turns({**ours, **present}).items()
+        for name, samples in run_interleaved({**ours, **present}).items()
     }
-    figures = []
+    measurements = []
     for what in ours:
         beside = [
-            Beside.of(peer, taken[what], taken[peer]) if peer in present else Beside(peer)
+            Comparison.of(peer, taken[what], taken[peer]) if peer in present else Comparison(peer)
             for peer in theirs
         ]
-        figures.append(Figure.of(topic, what, taken[what], unit, beside, bar))
-    return figures
+        measurements.append(Measurement.of(topic, what, taken[what], unit, beside, bar))
+    return measurements
 
 
 def row(
     what: str, unit: str, bar: str, ours: Sequence[float], theirs: Mapping[str, Sequence[float]]
-) -> Figure:
-    """A figure beside other products, by their names; one without samples is not installed."""
+) -> Measurement:
+    """Build a comparison with other products. A product without samples is not installed."""
     beside = [
-        Beside.of(peer, ours, samples) if samples else Beside(peer)
+        Comparison.of(peer, ours, samples) if samples else Comparison(peer)
         for peer, samples in theirs.items()
     ]
-    return Figure.of("peers", what, ours, unit, beside, bar)
+    return Measurement.of("peers", what, ours, unit, beside, bar)

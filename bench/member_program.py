@@ -1,9 +1,9 @@
-"""A member of coterie, kinship or Serf as a process of its own, which takes options of
-`coterie agent` and logs what `agents.Journal` reads.
+"""Runs a coterie, kinship or Serf member as a process that looks like `coterie agent`.
 
     python member_program.py PRODUCT --name N --bind HOST:PORT --secret-file FILE [--join HOST:PORT]
 
-It imports what a program with a node imports, and no more: its memory and its start are measured.
+The log is in the format that `agents.Journal` parses. Memory and startup time are measured, so this
+module imports only what an application with an embedded node would import.
 """
 
 import asyncio
@@ -14,8 +14,8 @@ import sys
 import time
 
 
-def main(product: str, *words: str) -> None:
-    options = dict(zip(words[::2], words[1::2], strict=True))
+def main(product: str, *argv: str) -> None:
+    options = dict(zip(argv[::2], argv[1::2], strict=True))
     with open(options["--secret-file"], encoding="ascii") as file:
         secret = file.read()
     name, bind, join = options["--name"], options["--bind"], options.get("--join", "")
@@ -41,7 +41,7 @@ def ready(name: str, address: object) -> None:
 
 
 def with_port(bind: str) -> str:
-    """The address with a free port, if it has none."""
+    """Return `bind`, with port 0 replaced by a free port."""
     host, _, port = bind.rpartition(":")
     with socket.socket() as probe:
         probe.bind((host, int(port)))
@@ -85,20 +85,20 @@ async def kinship(name: str, bind: str, join: str, secret: str) -> None:
 
 
 def serf(name: str, bind: str, join: str, secret: str) -> None:
-    """This process becomes Serf's; another one translates its log."""
+    """Replace this process with a Serf agent, and translate its log in a forked child."""
     reads, writes = os.pipe()
     if os.fork():
         os.dup2(writes, 1)
         key = base64.b64encode(bytes.fromhex(secret)).decode()
-        words = ["serf", "agent", f"-node={name}", f"-bind={bind}", f"-encrypt={key}"]
-        words += [f"-rpc-addr={with_port('127.0.0.1:0')}", *([f"-join={join}"] if join else [])]
-        os.execvp("serf", words)  # noqa: S606, S607
+        argv = ["serf", "agent", f"-node={name}", f"-bind={bind}", f"-encrypt={key}"]
+        argv += [f"-rpc-addr={with_port('127.0.0.1:0')}", *([f"-join={join}"] if join else [])]
+        os.execvp("serf", argv)  # noqa: S606, S607
     os.close(writes)
     events = {"Join": "MemberJoined", "Failed": "MemberFailed", "Leave": "MemberLeft"}
     with open(reads, encoding="utf-8") as lines:
         for line in lines:
-            _, _, told = line.partition("serf: EventMember")
-            event, _, member = told.partition(": ")
+            _, _, details = line.partition("serf: EventMember")
+            event, _, member = details.partition(": ")
             if "agent running" in line:
                 ready(name, bind)
             elif event in events and member.split()[0] != name:

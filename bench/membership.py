@@ -1,9 +1,9 @@
-"""Measures failure detection in simulated clusters: its speed, false suspicions and traffic, in
-virtual time, for every configuration with the same seeds.
+"""Measures failure detection in simulated clusters: latency, false suspicions and traffic.
 
-A task is a case with a configuration and a seed. New processes play the tasks, and the results are
-put in order, so the figures do not depend on the number of processes. The extremes of each figure
-are the lowest and the highest value of a single seed.
+Every configuration runs in virtual time with the same seeds. A task is one combination of case,
+configuration and seed. Tasks run in worker processes and are collected in order, so results do not
+depend on the number of workers. The range of each measurement spans the results of individual
+seeds.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 
 from coterie.bench import membership_cases as plays
 from coterie.bench import membership_figures as figures
-from coterie.bench.measure import Figure, Progress
-from coterie.bench.membership_figures import Samples, Wanted, together
+from coterie.bench.measure import Measurement, Progress
+from coterie.bench.membership_figures import Metric, Samples, pool_samples
 from coterie.bench.membership_plots import MISSING, draw
 from coterie.gossip import Timing
 
@@ -34,24 +34,24 @@ CONFIGURATIONS: dict[str, Timing] = {
     "lifeguard": Timing.lifeguard(),
     "ours": Timing.lan(),
 }
-"""The configurations that are compared: the timing of all members, by name."""
+"""The timing configurations to compare, by name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """A fault or load for a cluster, with the arguments for a few trials and for all."""
+    """A fault or load scenario, with its arguments for a quick run and for a full run."""
 
     play: plays.Play
-    figures: Sequence[Wanted]
+    figures: Sequence[Metric]
     quick: Mapping[str, Any]
     full: Mapping[str, Any]
     seeds: tuple[int, int] = (2, 4)
-    """The number of seeds, quick and full."""
+    """The number of seeds for a quick run and for a full run."""
 
 
 @dataclass(frozen=True, slots=True)
-class Campaigned(Figure):
-    """A figure of one configuration in one case."""
+class MembershipMeasurement(Measurement):
+    """A measurement of one configuration in one case."""
 
     configuration: str = ""
     case: str = ""
@@ -61,8 +61,8 @@ class Campaigned(Figure):
 
 PAUSES = [1, 1.5, 2, 2.5, 3, 3.5, 4, 5, 6, 7, 8, 9, 10, 12, 14, 16]
 
-CUT = [4, 5, 6, 7, 8, 10, 12, 16, 24, 36, 50]
-"""The sizes of clusters that are cut. With a seed for each, that is 121 cuts."""
+PARTITION_SIZES = [4, 5, 6, 7, 8, 10, 12, 16, 24, 36, 50]
+"""Sizes of the partitioned clusters. With as many seeds as sizes, this gives 121 partitions."""
 
 CASES: dict[str, Case] = {
     "process crash": Case(
@@ -92,32 +92,34 @@ CASES: dict[str, Case] = {
     "halves cut off": Case(
         play=plays.cuts,
         figures=figures.KNOWN,
-        quick={"nodes": CUT[::3]},
-        full={"nodes": CUT},
-        seeds=(2, len(CUT)),
+        quick={"nodes": PARTITION_SIZES[::3]},
+        full={"nodes": PARTITION_SIZES},
+        seeds=(2, len(PARTITION_SIZES)),
     ),
     "one cut off": Case(
         play=partial(plays.cuts, one=True),
-        figures=(*figures.KNOWN, Wanted("to the one itself, most", figures.worst("alone"), "s")),
-        quick={"nodes": CUT[::3]},
-        full={"nodes": CUT},
-        seeds=(2, len(CUT)),
+        figures=(*figures.KNOWN, Metric("to the one itself, most", figures.worst("alone"), "s")),
+        quick={"nodes": PARTITION_SIZES[::3]},
+        full={"nodes": PARTITION_SIZES},
+        seeds=(2, len(PARTITION_SIZES)),
     ),
     "all but one crashed": Case(
         play=plays.survivors,
         figures=(
             figures.KNOWN[0],
-            Wanted("to the last, most", figures.worst("known"), "s", "≤ 4.0"),
+            Metric("to the last, most", figures.worst("known"), "s", "≤ 4.0"),
         ),
-        quick={"nodes": CUT[::3]},
-        full={"nodes": CUT},
-        seeds=(2, len(CUT)),
+        quick={"nodes": PARTITION_SIZES[::3]},
+        full={"nodes": PARTITION_SIZES},
+        seeds=(2, len(PARTITION_SIZES)),
     ),
     "a stop forgiven": Case(
         play=plays.stops,
         figures=(
-            Wanted(
-                "longest after which no member was declared failed", figures.longest_forgiven, "s"
+            Metric(
+                "longest after which no member was declared failed",
+                figures.longest_tolerated_pause,
+                "s",
             ),
         ),
         quick={"trials": 2, "seconds": PAUSES[::2]},
@@ -153,11 +155,11 @@ CASES: dict[str, Case] = {
         f"idle, {nodes:,} members": Case(
             play=partial(plays.quiet, nodes=nodes),
             figures=figures.LOAD,
-            quick=how,
-            full=how,
+            quick=kwargs,
+            full=kwargs,
             seeds=seeds,
         )
-        for nodes, how, seeds in (
+        for nodes, kwargs, seeds in (
             (10, {"seconds": 120.0}, (2, 4)),
             (30, {"seconds": 120.0}, (2, 4)),
             (100, {"seconds": 60.0}, (2, 4)),
@@ -168,8 +170,8 @@ CASES: dict[str, Case] = {
     "healed halves": Case(
         play=plays.halves,
         figures=(
-            Wanted("to agreement, median", figures.middle("agreement"), "s"),
-            Wanted("to agreement, most", figures.worst("agreement"), "s", "≤ 30"),
+            Metric("to agreement, median", figures.p50("agreement"), "s"),
+            Metric("to agreement, most", figures.worst("agreement"), "s", "≤ 30"),
         ),
         quick={"seconds": 120.0},
         full={"seconds": 3600.0},
@@ -177,13 +179,12 @@ CASES: dict[str, Case] = {
     ),
     "joining through one": Case(
         play=plays.joining,
-        figures=(Wanted("to full views, most", figures.worst("full"), "s", "≤ 20 at 1,000"),),
+        figures=(Metric("to full views, most", figures.worst("full"), "s", "≤ 20 at 1,000"),),
         quick={"nodes": 100},
         full={"nodes": 1000},
         seeds=(2, 1),
     ),
 }
-"""All cases."""
 
 
 class Task(NamedTuple):
@@ -194,14 +195,14 @@ class Task(NamedTuple):
     seed: int
     play: plays.Play
     timing: Timing
-    how: Mapping[str, Any]
+    kwargs: Mapping[str, Any]
 
     def __str__(self) -> str:
         return f"{self.case}, {self.configuration}, seed {self.seed}"
 
 
-class Taken(NamedTuple):
-    """The samples of a task, and the real seconds that it took."""
+class TaskResult(NamedTuple):
+    """The samples of a task and its wall-clock duration in seconds."""
 
     task: Task
     samples: Samples
@@ -209,101 +210,113 @@ class Taken(NamedTuple):
 
 
 def measure(
-    say: Progress, *, full: bool = False, only: str = "", jobs: int = 0, plots: Path | None = None
-) -> Iterator[Campaigned]:
-    """The figures of all cases and configurations; also writes curves and samples to `plots`."""
+    progress: Progress,
+    *,
+    full: bool = False,
+    only: str = "",
+    jobs: int = 0,
+    plots: Path | None = None,
+) -> Iterator[MembershipMeasurement]:
+    """Run the matching cases in all configurations, and write plots and samples to `plots`."""
     work = list(tasks(CASES, CONFIGURATIONS, full=full, only=only))
     if not work:
-        say(f"no case, configuration and seed has {only!r} in its name")
+        progress(f"no case, configuration or seed matches {only!r}")
     pooled: dict[str, dict[str, list[Samples]]] = {}
-    for taken in played(work, jobs if jobs > 0 else len(os.sched_getaffinity(0))):
-        say(f"{taken.task}: {taken.wall:.1f} s")
-        configurations = pooled.setdefault(taken.task.case, {})
-        configurations.setdefault(taken.task.configuration, []).append(taken.samples)
+    for result in run_tasks(work, jobs if jobs > 0 else len(os.sched_getaffinity(0))):
+        progress(f"{result.task}: {result.wall:.1f} s")
+        configurations = pooled.setdefault(result.task.case, {})
+        configurations.setdefault(result.task.configuration, []).append(result.samples)
     for case, configurations in pooled.items():
-        for wanted in CASES[case].figures:
+        for metric in CASES[case].figures:
             for configuration, samples in configurations.items():
-                yield figure(case, configuration, wanted, samples)
+                yield figure(case, configuration, metric, samples)
     if plots is not None:
-        write(plots, pooled, say)
+        write(plots, pooled, progress)
 
 
 def tasks(
     cases: Mapping[str, Case], configurations: Mapping[str, Timing], *, full: bool, only: str
 ) -> Iterator[Task]:
-    """Every seed of every case in every configuration whose name has `only` in it."""
+    """Yield each combination of case, seed and configuration whose name contains `only`."""
     for name, case in cases.items():
         for seed in range(case.seeds[full]):
             for configuration, timing in configurations.items():
-                how = case.full if full else case.quick
-                task = Task(name, configuration, seed, case.play, timing, how)
+                kwargs = case.full if full else case.quick
+                task = Task(name, configuration, seed, case.play, timing, kwargs)
                 if only in str(task):
                     yield task
 
 
-def played(work: Sequence[Task], jobs: int) -> Iterator[Taken]:
-    """Play all tasks, and return the results in the same order."""
+def run_tasks(work: Sequence[Task], jobs: int) -> Iterator[TaskResult]:
+    """Run the tasks in `jobs` processes, and yield the results in task order."""
     if jobs == 1:
         yield from map(play, work)
         return
     context = multiprocessing.get_context("spawn")
-    dies = (signal.SIGINT, signal.SIG_DFL)  # Ctrl-C reaches all: workers end without a traceback
-    pool = ProcessPoolExecutor(jobs, context, signal.signal, dies)
+    # Ctrl-C reaches the whole process group. The default action exits without a traceback.
+    default_sigint = (signal.SIGINT, signal.SIG_DFL)
+    pool = ProcessPoolExecutor(jobs, context, signal.signal, default_sigint)
     try:
         yield from pool.map(play, work)
     finally:
         pool.shutdown(cancel_futures=True)
 
 
-def play(task: Task) -> Taken:
-    """Play one task, with the garbage collector off.
+def play(task: Task) -> TaskResult:
+    """Run one task with the garbage collector disabled.
 
-    A run creates no garbage in cycles, and scanning the millions of objects that it keeps would
-    take longer than the run.
+    A run creates no cyclic garbage, and scanning its millions of live objects would take longer
+    than the run itself.
     """
     began = perf_counter()
     collects = gc.isenabled()
     gc.disable()
     try:
-        samples = task.play(task.timing, task.seed, **task.how)
+        samples = task.play(task.timing, task.seed, **task.kwargs)
     finally:
         if collects:
             gc.enable()
-    gc.collect()  # the finished simulation is itself a cycle
-    return Taken(task, samples, perf_counter() - began)
+    # The finished simulation is itself a reference cycle.
+    gc.collect()
+    return TaskResult(task, samples, perf_counter() - began)
 
 
-def figure(case: str, configuration: str, wanted: Wanted, seeds: Sequence[Samples]) -> Campaigned:
-    """One figure of all seeds together, with the extremes of single seeds."""
-    each = [wanted.of(samples) for samples in seeds]
-    value = wanted.of(together(seeds)) if wanted.pooled else fmean(each)
-    return Campaigned(
+def figure(
+    case: str, configuration: str, metric: Metric, seeds: Sequence[Samples]
+) -> MembershipMeasurement:
+    """Compute one metric over all seeds, with the range of the individual seeds."""
+    each = [metric.of(samples) for samples in seeds]
+    value = metric.of(pool_samples(seeds)) if metric.pooled else fmean(each)
+    return MembershipMeasurement(
         topic="membership",
-        what=f"{case}: {wanted.name}, {configuration}",
+        what=f"{case}: {metric.name}, {configuration}",
         value=value,
-        unit=wanted.unit,
-        low=min(*each, value),  # a count of all seeds is above that of each
+        unit=metric.unit,
+        # A pooled count can exceed the count of every individual seed.
+        low=min(*each, value),
         high=max(*each, value),
-        bar=wanted.bar,
+        bar=metric.bar,
         configuration=configuration,
         case=case,
-        figure=wanted.name,
+        figure=metric.name,
         seeds=len(seeds),
     )
 
 
 def write(
-    directory: Path, pooled: Mapping[str, Mapping[str, list[Samples]]], say: Progress
+    directory: Path, pooled: Mapping[str, Mapping[str, list[Samples]]], progress: Progress
 ) -> None:
-    """Write curves and samples as files."""
+    """Write the plots and the raw samples to `directory`."""
     directory.mkdir(parents=True, exist_ok=True)
     samples = {
-        case: {configuration: together(seeds) for configuration, seeds in configurations.items()}
+        case: {
+            configuration: pool_samples(seeds) for configuration, seeds in configurations.items()
+        }
         for case, configurations in pooled.items()
     }
     (directory / "samples.json").write_text(json.dumps(samples) + "\n", "utf-8")
     try:
         for path in draw(samples, directory):
-            say(f"drawn: {path}")
+            progress(f"wrote {path}")
     except ModuleNotFoundError:
-        say(MISSING)
+        progress(MISSING)

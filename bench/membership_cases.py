@@ -1,10 +1,9 @@
-"""The cases of the membership benchmark: each function puts a simulated cluster through one kind of
-fault or load, and returns samples.
+"""Cases of the membership benchmark. Each applies one kind of fault or load and returns samples.
 
-A seed means the same faults for every timing: which members crash or stop, and for how long,
-depends on the seed alone, not on what the members do. When something does not happen within
-`WAIT_SECONDS_MAX`, its sample is the limit, and it is also counted as missed: leaving it out would
-improve the figures.
+A seed produces the same faults under every timing: which members crash or pause, and for how long,
+does not depend on how the members behave. If an expected event does not happen within
+`WAIT_TIMEOUT_SECONDS`, the timeout is used as the sample and the event is also counted as missed.
+Omitting the sample would flatter the results.
 """
 
 from __future__ import annotations
@@ -31,15 +30,16 @@ Play = Callable[..., Samples]
 Event = tuple[float, str, MemberEvent]
 """An entry of `Simulation.events`: the time, the observing node, and the event."""
 
-WAIT_SECONDS_MAX = 120.0
-"""Limit on the virtual seconds until an expected event."""
+WAIT_TIMEOUT_SECONDS = 120.0
+"""Maximum virtual time to wait for an expected event."""
 SETTLE_SECONDS = 5.0
-"""Virtual seconds after agreement until gossip about the last change has ended."""
+"""Virtual time after convergence for gossip about the last change to finish."""
 AFTERMATH_SECONDS = 60.0
-"""Virtual seconds after a fault in which suspicions caused by it still end in a failure."""
-PHASE_SECONDS_MAX = 2.0
-"""Range of the random delay before a fault, in virtual seconds: whole probe intervals of every
-timing here."""
+"""Virtual time after a fault during which its suspicions can still turn into failures."""
+MAX_FAULT_DELAY_SECONDS = 2.0
+"""Maximum random delay before a fault, in virtual seconds. It is a multiple of every
+configuration's probe interval.
+"""
 
 
 def crashes(
@@ -51,29 +51,32 @@ def crashes(
     loss: float = 0.01,
     power: bool = False,
 ) -> Samples:
-    """Members crash one after the other, and restart before the next crash: seconds until the first
-    member detects it, and from then until the last one knows.
+    """Crash members one at a time, restarting each before the next crash.
+
+    Samples the time to the first detection, and the time from then until every member knows.
     """
-    sim, chance = formed(timing, seed, nodes, loss), Random(seed)
+    sim, rng = formed(timing, seed, nodes, loss), Random(seed)
     samples: Samples = {"first": [], "spread": [], "missed": [], "false": []}
     for _ in range(trials):
-        sim.run(chance.uniform(0.0, PHASE_SECONDS_MAX))
-        victim = chance.choice(sim.nodes)
-        told = Told(sim, victim.name)
+        sim.run(rng.uniform(0.0, MAX_FAULT_DELAY_SECONDS))
+        victim = rng.choice(sim.nodes)
+        reports = FailureReports(sim, victim.name)
         crashed, before = sim.now, len(sim.events)
         victim.crash(power=power)
-        missed = took(sim, told.all_know, WAIT_SECONDS_MAX) >= WAIT_SECONDS_MAX
-        first = min(told.times.values(), default=crashed + WAIT_SECONDS_MAX)
+        missed = time_until(sim, reports.all_know, WAIT_TIMEOUT_SECONDS) >= WAIT_TIMEOUT_SECONDS
+        first = min(reports.times.values(), default=crashed + WAIT_TIMEOUT_SECONDS)
         samples["first"].append(first - crashed)
-        samples["spread"].append(WAIT_SECONDS_MAX if missed else max(told.times.values()) - first)
+        samples["spread"].append(
+            WAIT_TIMEOUT_SECONDS if missed else max(reports.times.values()) - first
+        )
         samples["missed"].append(float(missed))
         others = {node.name for node in sim.nodes} - {victim.name}
-        false = about(sim.events[before:], MemberFailed, others)
+        false = events_about(sim.events[before:], MemberFailed, others)
         back = len(sim.events)
         victim.restart()
-        took(sim, Simulation.converged, WAIT_SECONDS_MAX)
+        time_until(sim, Simulation.converged, WAIT_TIMEOUT_SECONDS)
         sim.run(SETTLE_SECONDS)
-        false += about(sim.events[back:], MemberFailed, {victim.name, *others})
+        false += events_about(sim.events[back:], MemberFailed, {victim.name, *others})
         samples["false"].append(len(false))
     return samples
 
@@ -87,31 +90,34 @@ def stops(
     nodes: int = 100,
     loss: float = 0.0,
 ) -> Samples:
-    """Members are paused one after the other, for each of `seconds`: whether the member was
-    declared failed, how long after its return the last member listed it as alive, and how many
-    others were suspected or declared failed.
+    """Pause members one at a time, for each duration in `seconds`.
+
+    Samples whether the member was declared failed, how long after resuming it was alive everywhere,
+    and how many other members were suspected or declared failed.
     """
-    sim, chance = formed(timing, seed, nodes, loss), Random(seed)
+    sim, rng = formed(timing, seed, nodes, loss), Random(seed)
     names = "seconds failed back suspected-others failed-others".split()
     samples: Samples = {name: [] for name in names}
     pauses = [seconds] if isinstance(seconds, (int, float)) else seconds
     for pause in (pause for _ in range(trials) for pause in pauses):
-        sim.run(chance.uniform(0.0, PHASE_SECONDS_MAX))
-        victim, before = chance.choice(sim.nodes), len(sim.events)
+        sim.run(rng.uniform(0.0, MAX_FAULT_DELAY_SECONDS))
+        victim, before = rng.choice(sim.nodes), len(sim.events)
         victim.pause()
         sim.run(pause)
         victim.resume()
         on = sim.now
-        agreed = took(sim, Simulation.converged, WAIT_SECONDS_MAX) < WAIT_SECONDS_MAX
+        agreed = time_until(sim, Simulation.converged, WAIT_TIMEOUT_SECONDS) < WAIT_TIMEOUT_SECONDS
         sim.run(SETTLE_SECONDS)
         events = sim.events[before:]
-        back = [at for at, _, _ in about(events, (MemberRecovered, MemberJoined), {victim.name})]
+        back = [
+            at for at, _, _ in events_about(events, (MemberRecovered, MemberJoined), {victim.name})
+        ]
         others = {node.name for node in sim.nodes} - {victim.name}
         samples["seconds"].append(pause)
-        samples["failed"].append(float(bool(about(events, MemberFailed, {victim.name}))))
-        samples["back"].append(max(0.0, *back, on) - on if agreed else WAIT_SECONDS_MAX)
-        samples["suspected-others"].append(len(about(events, MemberSuspected, others)))
-        samples["failed-others"].append(len(about(events, MemberFailed, others)))
+        samples["failed"].append(float(bool(events_about(events, MemberFailed, {victim.name}))))
+        samples["back"].append(max(0.0, *back, on) - on if agreed else WAIT_TIMEOUT_SECONDS)
+        samples["suspected-others"].append(len(events_about(events, MemberSuspected, others)))
+        samples["failed-others"].append(len(events_about(events, MemberFailed, others)))
     return samples
 
 
@@ -126,36 +132,38 @@ def starvation(
     lasting: float = 120.0,
     nodes: int = 100,
 ) -> Samples:
-    """Some members are short of CPU time, in step: for `bad` seconds they take `service` seconds
-    for every datagram and timer (0: they are paused), then for `good` seconds they run normally,
-    and so on for `lasting` seconds. This is done for every combination of the four lists.
+    """Starve `starved` members of CPU time in synchronized cycles, for `lasting` seconds.
 
-    The samples count how often a healthy member was declared failed, at any member and at healthy
-    ones. (Lifeguard, section V: FP and FP-, over intervals and numbers of anomalies.)
+    For `bad` seconds, these members take `service` seconds per datagram and timer, or are paused if
+    `service` is 0. They then run normally for `good` seconds. Every combination of the four lists
+    is run.
+
+    The samples count how often a healthy member was declared failed, by any member and by healthy
+    members. These are FP and FP- in section V of the Lifeguard paper.
     """
-    chance = Random(seed)
+    rng = Random(seed)
     names = "starved service bad good false false-at-healthy suspected failed-starved".split()
     samples: Samples = {name: [] for name in names}
-    for many, each, ill, well in product(starved, service, bad, good):
+    for many, each, slow_seconds, normal_seconds in product(starved, service, bad, good):
         sim = formed(timing, seed, nodes)
-        slow = chance.sample(sim.nodes, many)
+        slow = rng.sample(sim.nodes, many)
         before, until = len(sim.events), sim.now + lasting
         while sim.now < until:
             for node in slow:
                 node.slow(each) if each else node.pause()
-            sim.run(ill)
+            sim.run(slow_seconds)
             for node in slow:
                 node.slow(0.0) if each else node.resume()
-            sim.run(well)
+            sim.run(normal_seconds)
         sim.run(AFTERMATH_SECONDS)
         ailing = {node.name for node in slow}
         healthy = {node.name for node in sim.nodes} - ailing
         events = sim.events[before:]
-        false = about(events, MemberFailed, healthy)
+        false = events_about(events, MemberFailed, healthy)
         seen = sum(observer in healthy for _, observer, _ in false)
-        suspected = len(about(events, MemberSuspected, healthy))
-        failed = len(about(events, MemberFailed, ailing))
-        row = (many, each, ill, well, len(false), seen, suspected, failed)
+        suspected = len(events_about(events, MemberSuspected, healthy))
+        failed = len(events_about(events, MemberFailed, ailing))
+        row = (many, each, slow_seconds, normal_seconds, len(false), seen, suspected, failed)
         for name, value in zip(names, row, strict=True):
             samples[name].append(value)
     return samples
@@ -165,45 +173,47 @@ def quiet(
     timing: Timing, seed: int, *, seconds: float, nodes: int = 100, loss: float = 0.0
 ) -> Samples:
     sim = formed(timing, seed, nodes, loss)
-    before, sent = len(sim.events), spent(sim)
+    before, sent = len(sim.events), total_traffic(sim)
     sim.run(seconds)
-    datagrams, octets = (now - then for now, then in zip(spent(sim), sent, strict=True))
+    datagrams, octets = (now - then for now, then in zip(total_traffic(sim), sent, strict=True))
     names = {node.name for node in sim.nodes}
     events = sim.events[before:]
     return {
         "datagrams": [datagrams / nodes / seconds],
         "bytes": [octets / nodes / seconds],
-        "suspected": [len(about(events, MemberSuspected, names))],
-        "false": [len(about(events, MemberFailed, names))],
+        "suspected": [len(events_about(events, MemberSuspected, names))],
+        "false": [len(events_about(events, MemberFailed, names))],
     }
 
 
 def halves(timing: Timing, seed: int, *, seconds: float, nodes: int = 50) -> Samples:
-    """Two halves are partitioned for `seconds`: seconds from healing until all members agree."""
+    """Partition the cluster in half for `seconds`, and time convergence after healing."""
     sim = formed(timing, seed, nodes)
     names = [node.name for node in sim.nodes]
     Random(seed).shuffle(names)
     sim.partition(names[: nodes // 2], names[nodes // 2 :])
     sim.run(seconds)
     sim.heal()
-    agreement = took(sim, Simulation.converged, 10 * WAIT_SECONDS_MAX)
-    return {"agreement": [agreement], "missed": [float(agreement >= 10 * WAIT_SECONDS_MAX)]}
+    agreement = time_until(sim, Simulation.converged, 10 * WAIT_TIMEOUT_SECONDS)
+    return {"agreement": [agreement], "missed": [float(agreement >= 10 * WAIT_TIMEOUT_SECONDS)]}
 
 
 def cuts(timing: Timing, seed: int, *, nodes: Sequence[int], one: bool = False) -> Samples:
-    """Clusters of these sizes are cut in two: halves, or `one` member and the rest. Seconds until
-    all members of each part know of all in the other one; and apart, until a single member does.
+    """Partition a cluster of each size in `nodes` in half, or isolate a single member if `one`.
+
+    Samples the time until each side has declared the whole other side failed. The time for an
+    isolated member is sampled separately.
     """
     samples: Samples = {"known": [], "alone": [], "missed": [], "false": []}
-    chance = Random(seed)
+    rng = Random(seed)
     for size in nodes:
         sim = formed(timing, seed, size)
-        sim.run(chance.uniform(0.0, PHASE_SECONDS_MAX))
-        names = chance.sample([node.name for node in sim.nodes], size)
+        sim.run(rng.uniform(0.0, MAX_FAULT_DELAY_SECONDS))
+        names = rng.sample([node.name for node in sim.nodes], size)
         parts = names[:1] if one else names[: size // 2], names[1 if one else size // 2 :]
         sim.partition(*parts)
-        known = Known(sim, *parts)
-        missed = took(sim, known.by_all, WAIT_SECONDS_MAX) >= WAIT_SECONDS_MAX
+        known = PartitionReports(sim, *parts)
+        missed = time_until(sim, known.by_all, WAIT_TIMEOUT_SECONDS) >= WAIT_TIMEOUT_SECONDS
         sim.run(SETTLE_SECONDS)
         known.by_all(sim)
         samples["known"].append(max(known.times[name] for part in parts[one:] for name in part))
@@ -214,36 +224,39 @@ def cuts(timing: Timing, seed: int, *, nodes: Sequence[int], one: bool = False) 
 
 
 def survivors(timing: Timing, seed: int, *, nodes: Sequence[int]) -> Samples:
-    """In clusters of these sizes, all processes but one crash, and their hosts refuse its probes:
-    seconds until it knows of all.
+    """Crash all processes but one, and time how long the survivor takes to detect every crash.
+
+    `nodes` lists the cluster sizes. The hosts stay up and answer probes with ICMP port unreachable.
     """
     samples: Samples = {"known": [], "missed": []}
-    chance = Random(seed)
+    rng = Random(seed)
     for size in nodes:
         sim = formed(timing, seed, size)
-        sim.run(chance.uniform(0.0, PHASE_SECONDS_MAX))
-        last, *rest = chance.sample([node.name for node in sim.nodes], size)
-        known = Known(sim, [last], rest)
+        sim.run(rng.uniform(0.0, MAX_FAULT_DELAY_SECONDS))
+        last, *rest = rng.sample([node.name for node in sim.nodes], size)
+        known = PartitionReports(sim, [last], rest)
         for name in rest:
             sim[name].crash()
-        missed = took(sim, partial(known.by, last), WAIT_SECONDS_MAX) >= WAIT_SECONDS_MAX
+        missed = (
+            time_until(sim, partial(known.by, last), WAIT_TIMEOUT_SECONDS) >= WAIT_TIMEOUT_SECONDS
+        )
         samples["known"].append(known.times[last])
         samples["missed"].append(float(missed))
     return samples
 
 
 def joining(timing: Timing, seed: int, *, nodes: int) -> Samples:
-    """All members start at once and know one address: seconds until each sees all others."""
+    """Start all members concurrently with one seed address, and time convergence."""
     sim = Simulation(nodes, seed, timing=timing)
-    full = took(sim, Simulation.converged, WAIT_SECONDS_MAX)
-    return {"full": [full], "missed": [float(full >= WAIT_SECONDS_MAX)]}
+    full = time_until(sim, Simulation.converged, WAIT_TIMEOUT_SECONDS)
+    return {"full": [full], "missed": [float(full >= WAIT_TIMEOUT_SECONDS)]}
 
 
-# What cases share.
+# Helpers.
 
 
-class Told:
-    """The times at which each member first reported one member as failed."""
+class FailureReports:
+    """Tracks when each member first reported a given member as failed."""
 
     def __init__(self, sim: Simulation, name: str) -> None:
         self.times: dict[str, float] = {}
@@ -251,27 +264,29 @@ class Told:
         self._read = len(sim.events)
 
     def all_know(self, sim: Simulation) -> bool:
-        """Whether all running members have reported it."""
-        for at, observer, _ in about(sim.events[self._read :], MemberFailed, {self._name}):
+        """Return whether all running members have reported the failure."""
+        for at, observer, _ in events_about(sim.events[self._read :], MemberFailed, {self._name}):
             self.times.setdefault(observer, at)
         self._read = len(sim.events)
         return all(node.name in self.times for node in sim.nodes if node.running)
 
 
-class Known:
-    """When the members of each of two parts have reported all members of the other as failed."""
+class PartitionReports:
+    """Tracks when each member has reported the whole other side of a partition as failed."""
 
     def __init__(self, sim: Simulation, one: Iterable[str], other: Iterable[str]) -> None:
         one, other = set(one), set(other)
-        self.times = dict.fromkeys([*one, *other], WAIT_SECONDS_MAX)
-        """Seconds until each member had reported all."""
+        self.times = dict.fromkeys([*one, *other], WAIT_TIMEOUT_SECONDS)
+        """For each member, the seconds until it had reported the whole other side."""
         self.false = 0
-        """The reports about members of the same part."""
+        """The number of false reports, meaning reports about the reporter's own side."""
         self._missing = {name: set(other) for name in one} | {name: set(one) for name in other}
         self._began, self._read = sim.now, len(sim.events)
 
     def by_all(self, sim: Simulation) -> bool:
-        for at, observer, event in about(sim.events[self._read :], MemberFailed, {*self.times}):
+        for at, observer, event in events_about(
+            sim.events[self._read :], MemberFailed, {*self.times}
+        ):
             missing = self._missing[observer]
             self.false += event.member.name not in missing
             missing.discard(event.member.name)
@@ -286,31 +301,31 @@ class Known:
 
 
 def formed(timing: Timing, seed: int, nodes: int, loss: float = 0.0) -> Simulation:
-    """A cluster whose members agree, and whose gossip about the joins has ended."""
+    """Return a converged cluster in which gossip about the joins has finished."""
     sim = Simulation(nodes, seed, Faults(loss=loss), timing=timing)
-    sim.run_until(Simulation.converged, WAIT_SECONDS_MAX)
+    sim.run_until(Simulation.converged, WAIT_TIMEOUT_SECONDS)
     sim.run(SETTLE_SECONDS)
     return sim
 
 
-def took(sim: Simulation, predicate: Callable[[Simulation], bool], limit: float) -> float:
-    """Virtual seconds until the predicate holds, at most `limit`."""
+def time_until(sim: Simulation, predicate: Callable[[Simulation], bool], limit: float) -> float:
+    """Run until `predicate` holds, and return the virtual seconds elapsed, at most `limit`."""
     try:
         return sim.run_until(predicate, limit)
     except SimTimeout:
         return limit
 
 
-def about(
+def events_about(
     events: Iterable[Event],
     kind: type[MemberEvent] | tuple[type[MemberEvent], ...],
     names: set[str],
 ) -> list[Event]:
-    """The events of a kind about any of these members."""
+    """Return the events of type `kind` that concern any member in `names`."""
     return [each for each in events if isinstance(each[2], kind) and each[2].member.name in names]
 
 
-def spent(sim: Simulation) -> tuple[int, int]:
-    """Datagrams and bytes that the members have sent so far."""
+def total_traffic(sim: Simulation) -> tuple[int, int]:
+    """Return the total datagrams and bytes that the members have sent so far."""
     counts = [node.statistics() for node in sim.nodes]
     return sum(each.datagrams_sent for each in counts), sum(each.bytes_sent for each in counts)

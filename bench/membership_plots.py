@@ -1,6 +1,6 @@
-"""Draws the curves of the membership benchmark as SVG files: equal samples give equal bytes.
+"""Plots the membership benchmark as SVG files. The same samples always produce the same bytes.
 
-matplotlib is imported only here, when curves are drawn.
+matplotlib is imported only when a plot is drawn.
 """
 
 from __future__ import annotations
@@ -14,28 +14,29 @@ from typing import Any
 from coterie.bench.membership_figures import (
     Samples,
     failed_share,
-    longest_forgiven,
-    middle,
-    nearly_all,
+    longest_tolerated_pause,
+    p50,
+    p99,
 )
 
 Pooled = Mapping[str, Mapping[str, Samples]]
 """The samples of all seeds, by case and configuration."""
 
-MISSING = "no curves: matplotlib is not installed (pip install 'coterie[bench]')"
+MISSING = "cannot draw plots: matplotlib is not installed (pip install 'coterie[bench]')"
 
 CRASHES = ("process crash", "host gone")
 STARVED, FORGIVEN = "some starved of CPU", "a stop forgiven"
 
-LOOKS = tuple(
+LINE_STYLES = tuple(
     zip(
-        "#0072b2 #d55e00 #009e73 #aa4499 #e69f00 #56b4e9 #000000".split(),  # colour-blind safe
+        # This palette is safe for color-blind readers.
+        "#0072b2 #d55e00 #009e73 #aa4499 #e69f00 #56b4e9 #000000".split(),
         ("-", "--", "-.", (0, (1, 1)), (0, (5, 1)), (0, (3, 1, 1, 1)), ":"),
         "osD^vPX",
         strict=True,
     )
 )
-"""Colour, line and marker of each configuration, in order; repeated when there are more."""
+"""Color, line style and marker for each configuration, reused cyclically."""
 
 STYLE = {
     "font.size": 10,
@@ -47,12 +48,13 @@ STYLE = {
     "grid.color": "#dddddd",
     "axes.axisbelow": True,
     "svg.hashsalt": "coterie",
-    "svg.fonttype": "none",  # text stays text
+    # Keep text as text instead of converting it to paths.
+    "svg.fonttype": "none",
 }
 
 
 def draw(pooled: Pooled, directory: Path) -> Iterator[Path]:
-    """Draw every curve whose cases were played; `ModuleNotFoundError` without matplotlib."""
+    """Draw every plot whose cases were run. Raises `ModuleNotFoundError` without matplotlib."""
     matplotlib, figures = import_module("matplotlib"), import_module("matplotlib.figure")
     curves: tuple[tuple[str, tuple[str, ...], Callable[[Any, Pooled], None]], ...] = (
         ("detection", CRASHES, detection),
@@ -71,11 +73,11 @@ def draw(pooled: Pooled, directory: Path) -> Iterator[Path]:
 
 
 def detection(figure: Any, pooled: Pooled) -> None:
-    """The share of crashes that at least one member has detected, by time."""
+    """Plot the fraction of crashes detected by at least one member over time."""
     figure.set_size_inches(9, 4)
     panels = figure.subplots(1, 2, sharex=True, sharey=True)
     for panel, case in zip(panels, CRASHES, strict=True):
-        for (name, samples), (colour, line, _) in zip(pooled[case].items(), cycle(LOOKS)):
+        for (name, samples), (colour, line, _) in zip(pooled[case].items(), cycle(LINE_STYLES)):
             times, shares = zip((0.0, 0.0), *steps(samples["first"]), strict=True)
             panel.step(times, shares, where="post", label=name, color=colour, ls=line, lw=2)
         panel.axhline(0.99, color="#888888", lw=0.8)
@@ -84,34 +86,35 @@ def detection(figure: Any, pooled: Pooled) -> None:
         panel.set_xlim(0, None)
         panel.set_ylim(0, 1.02)
     panels[0].set_ylabel("share of crashes")
-    explain(figure, panels[0])
+    add_legend(figure, panels[0])
 
 
-def steps(times: Sequence[float], most: int = 100) -> list[tuple[float, float]]:
-    """The points of a cumulative distribution: each time, with the share of times up to it. With
-    more than `most` times, it returns `most` of them, evenly spread, with the last one.
+def steps(times: Sequence[float], max_points: int = 100) -> list[tuple[float, float]]:
+    """Return the points of the cumulative distribution of `times`.
+
+    At most `max_points` evenly spaced points are returned, and the last point is always included.
     """
-    ordered, of = sorted(times), min(len(times), most)
+    ordered, of = sorted(times), min(len(times), max_points)
     counts = [len(times) * (rank + 1) // of for rank in range(of)]
     return [(ordered[count - 1], count / len(times)) for count in counts]
 
 
 def trade_off(figure: Any, pooled: Pooled) -> None:
-    """Detection time against false verdicts, and against the longest stop that is forgiven."""
+    """Plot detection time against false positives and against the longest tolerated pause."""
     figure.set_size_inches(9, 7)
     rows = figure.subplots(2, 2, sharex=True, sharey="col")
     for panels, case in zip(rows, CRASHES, strict=True):
-        for (name, samples), (colour, _, marker) in zip(pooled[case].items(), cycle(LOOKS)):
-            times = [middle("first")(samples), nearly_all("first")(samples)]
+        for (name, samples), (colour, _, marker) in zip(pooled[case].items(), cycle(LINE_STYLES)):
+            times = [p50("first")(samples), p99("first")(samples)]
             heights = (
                 sum(pooled[STARVED][name]["false"]),
-                longest_forgiven(pooled[FORGIVEN][name]),
+                longest_tolerated_pause(pooled[FORGIVEN][name]),
             )
             for panel, height in zip(panels, heights, strict=True):
-                look = {"color": colour, "marker": marker, "ms": 8, "clip_on": False}
+                style = {"color": colour, "marker": marker, "ms": 8, "clip_on": False}
                 panel.plot(times, [height] * 2, color=colour, lw=1.5)
-                panel.plot(times[:1], [height], label=name, ls="", **look)
-                panel.plot(times[1:], [height], mfc="white", ls="", **look)
+                panel.plot(times[:1], [height], label=name, ls="", **style)
+                panel.plot(times[1:], [height], mfc="white", ls="", **style)
         panels[0].set_ylabel(f"{case}\n\nverdicts about healthy members")
         panels[1].set_ylabel("longest stop forgiven, seconds")
     worst = max(sum(samples["false"]) for samples in pooled[STARVED].values())
@@ -123,25 +126,27 @@ def trade_off(figure: Any, pooled: Pooled) -> None:
     for panel in rows[1]:
         panel.set_xlim(0, None)
         panel.set_xlabel("seconds to the first verdict:\nmedian (full) and 99% (hollow)")
-    explain(figure, rows[0][0])
+    add_legend(figure, rows[0][0])
 
 
 def pauses(figure: Any, pooled: Pooled) -> None:
-    """The probability that a stopped member is declared failed, by the length of the stop."""
+    """Plot the probability that a paused member is declared failed, by pause length."""
     figure.set_size_inches(6, 4)
     panel = figure.subplots()
-    for (name, samples), (colour, line, marker) in zip(pooled[FORGIVEN].items(), cycle(LOOKS)):
+    for (name, samples), (colour, line, marker) in zip(
+        pooled[FORGIVEN].items(), cycle(LINE_STYLES)
+    ):
         shares = failed_share(samples)
-        look = {"color": colour, "ls": line, "lw": 2, "marker": marker, "ms": 5}
-        panel.plot(shares.keys(), shares.values(), label=name, clip_on=False, **look)
+        style = {"color": colour, "ls": line, "lw": 2, "marker": marker, "ms": 5}
+        panel.plot(shares.keys(), shares.values(), label=name, clip_on=False, **style)
     panel.set_xlabel("seconds that a member is stopped")
     panel.set_ylabel("share of stops after which it is failed")
     panel.set_xlim(0, None)
     panel.set_ylim(0, 1.02)
-    explain(figure, panel)
+    add_legend(figure, panel)
 
 
-def explain(figure: Any, panel: Any) -> None:
+def add_legend(figure: Any, panel: Any) -> None:
     """Draw one legend above all panels."""
     handles, names = panel.get_legend_handles_labels()
     figure.legend(handles, names, loc="outside upper center", ncols=4, frameon=False)

@@ -1,9 +1,8 @@
-"""Measures how fast a real `coterie agent` process answers probes over loopback.
+"""Measures how fast a real `coterie agent` process acks probes over loopback.
 
-A member in this process keeps `WINDOW` probes under way. The agent reads each from its socket,
-opens it, and seals and sends the answer. The rate counts answers: one datagram in and one out. The
-CPU time is that of the agent alone, and says more than the rate, because the sender of the probes
-needs a second core.
+A member in this process keeps `WINDOW` probes in flight. The agent reads and decrypts each probe,
+then encrypts and sends the ack. The rate counts acks, so each unit is one datagram in and one out.
+The agent's CPU time is more informative than the rate, because the sender needs a second core.
 """
 
 from __future__ import annotations
@@ -14,87 +13,89 @@ from contextlib import ExitStack
 from select import select
 from socket import AF_INET, SOCK_DGRAM, socket
 
-from coterie.bench.agents import WAIT_SECONDS_MAX, Agent, Agents
-from coterie.bench.measure import RUNS, Figure, Progress
-from coterie.bench.probe_load import Asker
+from coterie.bench.agents import WAIT_TIMEOUT_SECONDS, Agent, Agents
+from coterie.bench.measure import RUNS, Measurement, Progress
+from coterie.bench.probe_load import ProbeGenerator
 from coterie.gossip import Address
 from coterie.node.key_derivation import cluster_key
 
-QUESTIONS = 10_000
+PROBES = 10_000
 WINDOW = 64
-ANSWER_SECONDS_MAX = 0.2
-"""Seconds without an answer after which the probes under way count as lost."""
+ACK_TIMEOUT_SECONDS = 0.2
+"""Time without an ack after which the probes in flight count as lost."""
 
 
-def measure(say: Progress) -> Iterator[Figure]:
-    """Probes answered per second by an agent, and its CPU time for each."""
+def measure(progress: Progress) -> Iterator[Measurement]:
+    """Measure the probes that an agent acks per second, and its CPU time per probe."""
     rates, costs = [], []
     with Agents(1) as cluster, Membership(cluster.running[0]) as membership:
         (agent,) = cluster.running
         for number in range(RUNS):
-            say(f"an agent answers {QUESTIONS:,} probes, run {number + 1} of {RUNS}")
-            membership.keep_until_ready()
-            questions = membership.asker.questions(QUESTIONS)
+            progress(f"an agent answers {PROBES:,} probes, run {number + 1} of {RUNS}")
+            membership.run_until_ready()
+            probes = membership.generator.make_probes(PROBES)
             before, began = agent.cpu_seconds(), time.perf_counter()
-            answered = membership.ask(questions)
-            rates.append(answered / (time.perf_counter() - began))
-            costs.append((agent.cpu_seconds() - before) * 1e6 / max(1, answered))
-    yield Figure.of("node", "probes answered by an agent over loopback", rates, "answers/s")
-    yield Figure.of("node", "CPU time of the agent for each answer", costs, "µs")
+            acked = membership.send_probes(probes)
+            rates.append(acked / (time.perf_counter() - began))
+            costs.append((agent.cpu_seconds() - before) * 1e6 / max(1, acked))
+    yield Measurement.of("node", "probes answered by an agent over loopback", rates, "answers/s")
+    yield Measurement.of("node", "CPU time of the agent for each answer", costs, "µs")
 
 
 class Membership(ExitStack):
-    """An asker with two sockets: one for its membership, one for the measured probes."""
+    """A probe generator with two sockets: one for normal gossip and one for the measured probes."""
 
     def __init__(self, agent: Agent) -> None:
         super().__init__()
         self.agent = agent.address
-        self.line = self.enter_context(loopback())
-        self.questions = self.enter_context(loopback())
+        self.gossip_socket = self.enter_context(loopback())
+        self.probe_socket = self.enter_context(loopback())
         secret = cluster_key(agent.secret, None)
-        self.asker = Asker("asker", secret, Address(*self.line.getsockname()))
-        self.asker.peer.start(time.monotonic_ns(), join=[self.agent])
+        self.generator = ProbeGenerator("asker", secret, Address(*self.gossip_socket.getsockname()))
+        self.generator.peer.start(time.monotonic_ns(), join=[self.agent])
 
-    def keep_until_ready(self) -> None:
-        """Take part as an ordinary member until both agree."""
-        until = time.monotonic() + WAIT_SECONDS_MAX
-        while self.take_turn(0.01) or not self.asker.ready:
+    def run_until_ready(self) -> None:
+        """Run as an ordinary member until this member and the agent have converged."""
+        until = time.monotonic() + WAIT_TIMEOUT_SECONDS
+        while self.step(0.01) or not self.generator.ready:
             if time.monotonic() > until:
                 raise TimeoutError(
-                    f"the agent does not agree with us after {WAIT_SECONDS_MAX:.0f} s"
+                    f"did not converge with the agent within {WAIT_TIMEOUT_SECONDS:.0f} s"
                 )
 
-    def take_turn(self, patience: float = 0) -> bool:
-        """Run the driver's loop once; True when a datagram arrived."""
-        arrived = bool(select([self.line], [], [], patience)[0])
+    def step(self, timeout: float = 0) -> bool:
+        """Run one iteration of the driver loop, and return whether a datagram arrived."""
+        arrived = bool(select([self.gossip_socket], [], [], timeout)[0])
         now = time.monotonic_ns()
         if arrived:
-            self.asker.peer.receive(self.line.recv(2048), self.agent, now)
-        elif (self.asker.peer.next_wake or now) <= now:
-            self.asker.peer.wake(now)
-        for transmit in self.asker.outgoing():
-            self.line.sendto(*transmit)
+            self.generator.peer.receive(self.gossip_socket.recv(2048), self.agent, now)
+        elif (self.generator.peer.next_wake or now) <= now:
+            self.generator.peer.wake(now)
+        for transmit in self.generator.outgoing():
+            self.gossip_socket.sendto(*transmit)
         return arrived
 
-    def ask(self, questions: list[bytes]) -> int:
-        """Send all probes, `WINDOW` at a time, and return the number of answers. Meanwhile the
-        asker says nothing else: that would have a later number, and earlier ones count no more.
+    def send_probes(self, probes: list[bytes]) -> int:
+        """Send all probes, `WINDOW` at a time, and return the number of acks.
+
+        Nothing else is sent in the meantime. Another datagram would have a higher sequence number
+        and push the prepared probes out of the replay window.
         """
-        answered = asked = lost = 0
-        while answered + lost < len(questions):
-            for question in questions[asked : answered + lost + WINDOW]:
-                self.questions.sendto(question, self.agent)
-                asked += 1
-            if not select([self.questions], [], [], ANSWER_SECONDS_MAX)[0]:
-                lost = asked - answered
-            while select([self.questions], [], [], 0)[0]:
-                self.questions.recv(2048)
-                answered += 1
-        return answered
+        acked = sent = lost = 0
+        while acked + lost < len(probes):
+            for probe in probes[sent : acked + lost + WINDOW]:
+                self.probe_socket.sendto(probe, self.agent)
+                sent += 1
+            if not select([self.probe_socket], [], [], ACK_TIMEOUT_SECONDS)[0]:
+                lost = sent - acked
+            while select([self.probe_socket], [], [], 0)[0]:
+                self.probe_socket.recv(2048)
+                acked += 1
+        return acked
 
 
 def loopback() -> socket:
-    """A datagram socket on a free port of loopback."""
-    made = socket(AF_INET, SOCK_DGRAM)
-    made.bind(("127.0.0.1", 0))
-    return made
+    """Return a UDP socket bound to a free loopback port."""
+    sock = socket(AF_INET, SOCK_DGRAM)
+    sock.bind(("127.0.0.1", 0))
+    return sock

@@ -1,7 +1,7 @@
-"""Beside other products, in turns: those that are installed.
+"""Compares coterie with whichever other products are installed, using interleaved runs.
 
-Programs have to be on the PATH. CPU times are those of the servers, so other work on the machine
-counts less.
+Their executables must be on the PATH. CPU time is measured in the servers, which reduces the
+influence of other load on the host.
 """
 
 from __future__ import annotations
@@ -28,41 +28,41 @@ import trio
 
 from coterie import Node
 from coterie.bench import crdt, embed, peers_clusters
-from coterie.bench.against import name_of
+from coterie.bench.against import release_name
 from coterie.bench.agents import cpu_seconds, free_port, wait_for
-from coterie.bench.measure import RUNS, Figure, Progress, row
+from coterie.bench.measure import RUNS, Measurement, Progress, row
 from coterie.bench.peers_requests import over_grpc, over_http
 from coterie.bench.store_members import Member, Members, digest
 from coterie.bench.store_speed import fill
 from coterie.node import EntryPut
 
-TURNS = 3
+ROUNDS = 3
 ENTRIES = 100_000
-"""Those of the rows about much data, and ten times as many with `--full`."""
+"""Number of entries in the large data set cases. `--full` uses ten times as many."""
 
 WATCHERS = 1000
 PUTS = 20_000
 WRITES = 300
-"""Writes that another process hears of."""
+"""Number of writes whose notification latency is measured."""
 PAUSE_SECONDS = 0.005
 
 IDLE_SECONDS = 0.05
-"""The CPU time within a second below which a member is done with its work."""
+"""A member counts as idle when it uses less CPU time than this per second."""
 
-AT_ONCE = 10_000
-"""Entries that Redis gets in one command."""
+REDIS_BATCH_ENTRIES = 10_000
+"""Number of entries sent to Redis per command."""
 
 
-def measure(say: Progress, *, full: bool = False, against: str = "") -> Iterator[Figure]:
-    """With `against`, the interpreter of an earlier release, also beside that."""
-    cases: dict[str, Callable[[], Iterator[Figure]]] = {
-        "a start from the disk, and a newcomer": partial(much_data, ENTRIES * 10**full),
+def measure(progress: Progress, *, full: bool = False, against: str = "") -> Iterator[Measurement]:
+    """Run all comparisons, including one with the release in the interpreter `against`, if set."""
+    cases: dict[str, Callable[[], Iterator[Measurement]]] = {
+        "startup from disk and initial sync": partial(large_data_set, ENTRIES * 10**full),
         "watchers of other names": watchers,
         "writes that another process reads": notified,
         "HTTP": over_http,
         "gRPC": partial(over_grpc, against),
-        "a process that begins and ends": partial(beginnings, against),
-        "values": partial(values, say),
+        "process startup and shutdown": partial(process_lifetime, against),
+        "values": partial(values, progress),
         "idle members": peers_clusters.idle,
         "members that start at once": partial(peers_clusters.started, 48 if full else 16),
     }
@@ -71,7 +71,7 @@ def measure(say: Progress, *, full: bool = False, against: str = "") -> Iterator
     if against:
         cases["the simulator"] = partial(simulator, against)
     for what, case in cases.items():
-        say(what)
+        progress(what)
         yield from case()
 
 
@@ -83,7 +83,7 @@ class Redis(NamedTuple):
     port: int
     client: Any
     started: float
-    """The CPU time until it answered."""
+    """The CPU seconds that the server used before it first responded."""
 
 
 def has_redis() -> bool:
@@ -91,13 +91,13 @@ def has_redis() -> bool:
 
 
 @contextmanager
-def redis_server(folder: str, *options: str) -> Iterator[Redis]:
+def redis_server(directory: str, *options: str) -> Iterator[Redis]:
     import redis  # type: ignore[import-not-found,unused-ignore]
 
     port = free_port(SOCK_STREAM)
-    words = ["redis-server", "--bind", "127.0.0.1", "--save", "", "--dir", folder]
-    words += ["--port", str(port), "--repl-diskless-sync-delay", "0", *options]
-    with subprocess.Popen(words, stdout=subprocess.DEVNULL) as server:
+    argv = ["redis-server", "--bind", "127.0.0.1", "--save", "", "--dir", directory]
+    argv += ["--port", str(port), "--repl-diskless-sync-delay", "0", *options]
+    with subprocess.Popen(argv, stdout=subprocess.DEVNULL) as server:
         try:
             client = redis.Redis(port=port)
 
@@ -113,13 +113,11 @@ def redis_server(folder: str, *options: str) -> Iterator[Redis]:
             server.kill()
 
 
-# Much data.
+# Large data sets.
 
 
-def much_data(number: int) -> Iterator[Figure]:
-    """A start from the disk, of a member that wrote the data and of one that got it from that; and
-    how a newcomer gets it.
-    """
+def large_data_set(number: int) -> Iterator[Measurement]:
+    """Measure startup from disk, for both the writer and a replica, and a new member's sync."""
     ours, theirs = our_data(number), their_data(number) if has_redis() else ()
     about = [
         ("start of the writer", "s", "≤ 8 times", 1.0),
@@ -132,10 +130,10 @@ def much_data(number: int) -> Iterator[Figure]:
 
 
 def our_data(number: int) -> tuple[float, float, float]:
-    with TemporaryDirectory() as folder, ExitStack() as stack:
+    with TemporaryDirectory() as directory, ExitStack() as stack:
 
         def member(name: str, *join: str) -> Member:
-            started = Member(name, join, Path(folder, name))
+            started = Member(name, join, Path(directory, name))
             stack.callback(started.close)
             return started
 
@@ -148,7 +146,8 @@ def our_data(number: int) -> tuple[float, float, float]:
         other.catch_up(wanted)
         sync = writer.cpu_seconds - before + other.cpu_seconds - idle
         used = 0.0
-        while other.cpu_seconds - used > IDLE_SECONDS:  # it saves in brief what it has got
+        # Wait until the member has finished writing a compact copy of the received data.
+        while other.cpu_seconds - used > IDLE_SECONDS:
             used = other.cpu_seconds
             time.sleep(1.0)
         other.close()
@@ -158,13 +157,13 @@ def our_data(number: int) -> tuple[float, float, float]:
 
 
 def their_data(number: int) -> tuple[float, float, float]:
-    with TemporaryDirectory() as folder, TemporaryDirectory() as empty:
-        with redis_server(folder) as first:
-            for low in range(0, number, AT_ONCE):
-                keys = range(low, min(number, low + AT_ONCE))
+    with TemporaryDirectory() as directory, TemporaryDirectory() as empty:
+        with redis_server(directory) as first:
+            for low in range(0, number, REDIS_BATCH_ENTRIES):
+                keys = range(low, min(number, low + REDIS_BATCH_ENTRIES))
                 first.client.mset({f"key-{key:07}": f"{key:016}" for key in keys})
             first.client.save()
-        with redis_server(folder) as again:
+        with redis_server(directory) as again:
             before = cpu_seconds(again.pid)
             with redis_server(empty, "--replicaof", "127.0.0.1", str(again.port)) as copy:
                 wait_for(lambda: copy.client.dbsize() == number, "for the copy")
@@ -172,11 +171,11 @@ def their_data(number: int) -> tuple[float, float, float]:
             return again.started, again.started, sync
 
 
-# Writes that others hear of.
+# Change notifications.
 
 
-def watchers() -> Iterator[Figure]:
-    """What a put costs beside watchers of other names."""
+def watchers() -> Iterator[Measurement]:
+    """Measure the cost of a put while other names are being watched."""
     member = Member("watched")
     with closing(member):
         taken = [[member.call(puts, number) for number in (0, WATCHERS)] for _ in range(RUNS)]
@@ -186,7 +185,7 @@ def watchers() -> Iterator[Figure]:
 
 
 async def puts(node: Node, number: int) -> float:
-    """The microseconds of CPU time of a put beside so many watchers."""
+    """Return the CPU microseconds per put with `number` watchers on other names."""
     watching = [node.watch(f"other-{each}") for each in range(number)]
     carts, began = node.map("carts"), time.process_time()
     for each in range(PUTS):
@@ -195,13 +194,13 @@ async def puts(node: Node, number: int) -> float:
     return (time.process_time() - began) / PUTS * 1e6
 
 
-def notified() -> Iterator[Figure]:
-    """A write until another process has the value."""
+def notified() -> Iterator[Measurement]:
+    """Measure the time from a write until another process has read the value."""
     ours, theirs = list[float](), list[float]()
-    for _ in range(TURNS):
+    for _ in range(ROUNDS):
         with Members(2) as members:
             writer, reader = members.running
-            reader.ask(hear)
+            reader.ask(median_latency)
             writer.call(write)
             ours.append(reader.answer())
         if has_redis():
@@ -210,8 +209,8 @@ def notified() -> Iterator[Figure]:
     yield row(what, "ms", "≤ 1 times", ours, {"redis": theirs})
 
 
-async def hear(node: Node) -> float:
-    """The milliseconds that writes took to get here: the median."""
+async def median_latency(node: Node) -> float:
+    """Watch for writes, and return their median latency in milliseconds."""
     took = list[float]()
     async for change in node.watch("times"):
         if isinstance(change, EntryPut):
@@ -223,43 +222,44 @@ async def hear(node: Node) -> float:
 
 async def write(node: Node) -> None:
     times = node.map("times")
-    await trio.sleep(0.5)  # the reader listens
+    # Give the reader time to start watching.
+    await trio.sleep(0.5)
     for number in range(WRITES):
         times[f"{number}"] = time.monotonic_ns()
         await trio.sleep(PAUSE_SECONDS)
 
 
 def redis_notified() -> float:
-    with TemporaryDirectory() as folder, redis_server(folder) as server:
-        line, theirs = Pipe()
-        reader = Process(target=redis_hear, args=(server.port, theirs))
+    with TemporaryDirectory() as directory, redis_server(directory) as server:
+        pipe, theirs = Pipe()
+        reader = Process(target=redis_subscriber, args=(server.port, theirs))
         reader.start()
-        line.recv()
+        pipe.recv()
         for _ in range(WRITES):
             with server.client.pipeline(transaction=False) as both:
                 both.set("time", time.monotonic_ns()).publish("changed", "time").execute()
             time.sleep(PAUSE_SECONDS)
-        took: float = line.recv()
+        took: float = pipe.recv()
         reader.join()
         return took
 
 
-def redis_hear(port: int, line: Connection) -> None:
-    """As `hear`: a subscriber reads what it is told of."""
+def redis_subscriber(port: int, pipe: Connection) -> None:
+    """Subscribe to changes, read each changed key, and send the median latency to `pipe`."""
     import redis
 
     client, took = redis.Redis(port=port), list[float]()
-    heard = client.pubsub()
-    heard.subscribe("changed")
-    for message in heard.listen():  # type: ignore[no-untyped-call,unused-ignore]
+    subscription = client.pubsub()
+    subscription.subscribe("changed")
+    for message in subscription.listen():  # type: ignore[no-untyped-call,unused-ignore]
         if message["type"] != "message":
-            line.send(None)
+            pipe.send(None)
             continue
         value: Any = client.get(message["data"])
         took.append((time.monotonic_ns() - int(value)) / 1e6)
         if len(took) == WRITES:
             break
-    line.send(median(took))
+    pipe.send(median(took))
 
 
 # An earlier release.
@@ -272,18 +272,21 @@ def earlier(
     against: str,
     measured: Callable[[Sequence[str]], float],
     turns: int = RUNS,
-) -> Figure:
-    """A figure beside that of another release, if that has it; `measured` gets an interpreter."""
+) -> Measurement:
+    """Compare a measurement with the release in `against`, if that release supports it.
+
+    `measured` is called with the command that starts each interpreter.
+    """
     ours, theirs = list[float](), list[float]()
     for _ in range(turns):
         ours.append(measured([sys.executable]))
         if against:
             with suppress(subprocess.CalledProcessError):
                 theirs.append(measured([against, "-E", "-P"]))
-    return row(what, unit, bar, ours, {name_of(against): theirs} if against else {})
+    return row(what, unit, bar, ours, {release_name(against): theirs} if against else {})
 
 
-def beginnings(against: str) -> Iterator[Figure]:
+def process_lifetime(against: str) -> Iterator[Measurement]:
     def lived(python: Sequence[str]) -> float:
         before = getrusage(RUSAGE_CHILDREN)
         embed.run(embed.BEGINS, python=python)
@@ -307,8 +310,8 @@ print(*[each.value for each in sim.measure(lambda _: None) if each.what == "100 
 """
 
 
-def simulator(against: str) -> Iterator[Figure]:
-    """One figure of `coterie bench sim`, for each second of CPU time."""
+def simulator(against: str) -> Iterator[Measurement]:
+    """Measure one case of `coterie bench sim` per second of CPU time."""
 
     def speed(python: Sequence[str]) -> float:
         return float(embed.run(SIMULATOR, python=python))
@@ -320,9 +323,9 @@ def simulator(against: str) -> Iterator[Figure]:
 # Values.
 
 
-def values(say: Progress) -> Iterator[Figure]:
-    """Counters beside loro, and whole states beside pycrdt."""
+def values(progress: Progress) -> Iterator[Measurement]:
+    """Compare counters with loro, and full-state encoding with pycrdt."""
     pairs = [(f"k{number:07}", f"v{number:015}") for number in range(ENTRIES)]
-    yield from (replace(each, bar="≥ 1 times") for each in crdt.increments(pairs, say))
-    for each in crdt.encodings(pairs, say):
+    yield from (replace(each, bar="≥ 1 times") for each in crdt.increments(pairs, progress))
+    for each in crdt.encodings(pairs, progress):
         yield replace(each, bar="≥ 0.15 times" if "to_bytes" in each.what else "")

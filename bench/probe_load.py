@@ -1,8 +1,7 @@
-"""A member that can send probes faster than its protocol does.
+"""A load generator that sends probes faster than the protocol would.
 
-It joins the cluster normally, so the probed member knows it and agrees with it on members and data.
-A probe then costs that member the opening of one datagram and the sealing of its answer, and
-nothing else.
+The generator joins the cluster normally, so the target knows it and has the same members and data.
+Each probe then costs the target only one decryption and the encryption of one ack.
 """
 
 from __future__ import annotations
@@ -18,8 +17,8 @@ from coterie.sim.environment.wiretap import Wiretap, said
 SECOND = 1_000_000_000
 
 
-class Asker:
-    """A peer, and copies of its last probe with new numbers."""
+class ProbeGenerator:
+    """A peer that can repeat its last probe with new sequence numbers."""
 
     def __init__(self, name: str, secret: bytes, address: Address) -> None:
         self.peer = member(name, secret, address)
@@ -27,7 +26,7 @@ class Asker:
         self._probe: Probe | None = None
 
     def outgoing(self) -> list[Transmit]:
-        """The datagrams that the peer sends; remembers the last probe among them."""
+        """Return the peer's pending datagrams, and remember the last probe among them."""
         sent = [effect for effect in self.peer.effects() if isinstance(effect, Transmit)]
         for transmit in sent:
             self._wiretap.sent(self.peer, transmit.datagram)
@@ -38,19 +37,19 @@ class Asker:
 
     @property
     def ready(self) -> bool:
-        """Whether both members of the cluster agree, and this one has probed the other."""
+        """Whether the two members have converged and this member has probed the other."""
         together = len(self.peer.members()) == 2 and self.peer.converged()
         return together and self._probe is not None
 
-    def questions(self, count: int) -> list[bytes]:
-        """Make `count` sealed probes for the member that was probed last."""
-        assert self._probe is not None, "wait until it is ready"
+    def make_probes(self, count: int) -> list[bytes]:
+        """Build `count` encrypted probes for the most recently probed member."""
+        assert self._probe is not None, "the generator is not ready yet"
         probes = [self._probe._replace(sequence=number) for number in range(count)]
         return [said(self.peer, self._probe.target, probe) for probe in probes]
 
 
 def member(name: str, secret: bytes, address: Address) -> Peer:
-    """A peer with the clock and the randomness of this machine; not started."""
+    """Return an unstarted peer that uses the real clock and system entropy."""
     return Peer(
         name=name,
         address=address,

@@ -1,4 +1,4 @@
-"""Sharded maps at eight processes, beside Redis through redis-py where that is installed."""
+"""Measures sharded maps across eight processes, compared with Redis if it is installed."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from typing import Any
 
 from coterie import BlockingNode, Config
 from coterie.bench.agents import mebibytes
-from coterie.bench.measure import Beside, Figure, Progress
+from coterie.bench.measure import Comparison, Measurement, Progress
 from coterie.bench.peers import has_redis, redis_server
 
 PROCESSES = 8
 ENTRIES = 20_000
-"""And 100,000 with `--full`."""
+"""Number of entries. `--full` uses 100,000."""
 CALLS = 500
 MANY = 100
 MAP = "bench"
 
 
 class Member:
-    """A process with a node, which does what it is told."""
+    """A process that runs a node and executes functions on request."""
 
     def __init__(self, number: int, *join: str) -> None:
         spawn = get_context("spawn")
@@ -34,22 +34,22 @@ class Member:
         self.process.start()
         self.address: str = self._pipe.recv()
 
-    def begin(self, do: Callable[..., Any], *args: Any) -> None:
-        """Have it do something."""
-        self._pipe.send((do, args))
+    def begin(self, function: Callable[..., Any], *args: Any) -> None:
+        """Start running `do(node, *args)` in the process, without waiting."""
+        self._pipe.send((function, args))
 
     def end(self) -> Any:
-        """What came of that."""
+        """Wait for the function started by `begin`, and return its result."""
         return self._pipe.recv()
 
-    def call(self, do: Callable[..., Any], *args: Any) -> Any:
-        """Both."""
-        self.begin(do, *args)
+    def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Run `do(node, *args)` in the process, and return its result."""
+        self.begin(function, *args)
         return self.end()
 
     @property
     def memory(self) -> float:
-        """Its own memory, in MiB."""
+        """The private memory of the process, in MiB."""
         assert self.process.pid is not None
         return mebibytes(self.process.pid, "Private_")
 
@@ -59,14 +59,14 @@ def serve(pipe: Connection, number: int, join: tuple[str, ...]) -> None:
     with BlockingNode(config) as node:
         pipe.send(str(node.address))
         while True:
-            do, args = pipe.recv()
-            pipe.send(do(node, *args))
+            function, args = pipe.recv()
+            pipe.send(function(node, *args))
 
 
-def measure(say: Progress, *, full: bool = False) -> Iterator[Figure]:
+def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
     number = 5 * ENTRIES if full else ENTRIES
     with ExitStack() as stack:
-        say(f"{PROCESSES} processes start")
+        progress(f"{PROCESSES} processes start")
         members = [Member(0)]
         members += [Member(each, members[0].address) for each in range(1, PROCESSES)]
         for member in members:
@@ -75,7 +75,7 @@ def measure(say: Progress, *, full: bool = False) -> Iterator[Figure]:
         for member in members:
             member.call(wait_until_whole, PROCESSES)
         before = sum(member.memory for member in members)
-        say(f"{number:,} entries")
+        progress(f"{number:,} entries")
         for each, member in enumerate(members):
             member.begin(put_some, each, number, PROCESSES)
         for member in members:
@@ -84,11 +84,12 @@ def measure(say: Progress, *, full: bool = False) -> Iterator[Figure]:
         redis = theirs(number) if has_redis() else {}
         bars = {"here": "≤ 0.1 times", "elsewhere": "≤ 10 times", "put": "≤ 15 times"}
         for what, times in calls.items():
-            beside = Beside.of("redis", times, redis[what]) if redis else Beside("redis")
-            yield Figure.of(
-                "sharded", TOLD[what], times, "µs", [beside], bars.get(what, "≤ 4 times")
+            beside = Comparison.of("redis", times, redis[what]) if redis else Comparison("redis")
+            yield Measurement.of(
+                "sharded", LABELS[what], times, "µs", [beside], bars.get(what, "≤ 4 times")
             )
-        time.sleep(3)  # the logs are cut, and copies compared
+        # Allow time for log truncation and for anti-entropy between the replicas.
+        time.sleep(3)
         held = sum(member.memory for member in members) - before
         alone = Member(99)
         stack.callback(alone.process.kill)
@@ -96,27 +97,27 @@ def measure(say: Progress, *, full: bool = False) -> Iterator[Figure]:
         alone.call(fill_map, number)
         one = alone.memory - empty
         what = f"memory of all for {number:,} entries, against node.map in one process"
-        yield Figure.of("sharded", what, [held / one], "times", [], "≤ 2.6")
-        say("one joins")
+        yield Measurement.of("sharded", what, [held / one], "times", [], "≤ 2.6")
+        progress("a member joins")
         sent = sum(member.call(bytes_sent) for member in members)
         members.append(Member(PROCESSES, members[0].address))
         stack.callback(members[-1].process.kill)
         members[-1].call(wait_until_whole, PROCESSES + 1)
         sent = sum(member.call(bytes_sent) for member in members) - sent
         what = "sent when one joins, against what it has to hold"
-        yield Figure.of(
+        yield Measurement.of(
             "sharded", what, [sent / members[-1].call(bytes_held)], "times", [], "≤ 1.2"
         )
-        say("one is killed")
+        progress("a member is killed")
         members.pop(3).process.kill()
         began = time.monotonic()
         for member in members:
             member.call(wait_until_whole, PROCESSES)
         what = "one is killed, until no copy is lacking"
-        yield Figure.of("sharded", what, [time.monotonic() - began], "s", [], "≤ 10")
+        yield Measurement.of("sharded", what, [time.monotonic() - began], "s", [], "≤ 10")
 
 
-TOLD = {
+LABELS = {
     "here": "get of an entry held here",
     "elsewhere": "get of one held elsewhere",
     "put": "put",
@@ -125,7 +126,7 @@ TOLD = {
 
 
 def value(number: int) -> bytes:
-    """A value of 1 kB that no other one shares its memory with."""
+    """Return a distinct 1 kB value, so that values do not share memory."""
     return b"%01000d" % number
 
 
@@ -172,7 +173,7 @@ def time_calls(node: BlockingNode, number: int) -> dict[str, list[float]]:
 
 
 def theirs(number: int) -> dict[str, list[float]]:
-    with TemporaryDirectory() as folder, redis_server(folder) as server:
+    with TemporaryDirectory() as directory, redis_server(directory) as server:
         keys = [f"key {each}" for each in range(min(number, 8 * CALLS))]
         for key in keys:
             server.client.set(key, value(0))
@@ -186,7 +187,7 @@ def theirs(number: int) -> dict[str, list[float]]:
 
 
 def timed(call: Callable[[Any], object], each: Any) -> list[float]:
-    """The microseconds of these calls, as medians of some of them."""
+    """Time `call` on each argument, and return the median microseconds of five batches."""
     found = list[float]()
     for one in each:
         began = time.perf_counter()

@@ -1,7 +1,8 @@
-"""Measures the speed of the simulator against real time, on one core.
+"""Measures the speed of the simulator relative to real time, on one core.
 
-Forming a cluster is the expensive part: at first all members know only n0, then each learns of each
-other. A settled cluster sends little besides probes; long runs are mostly like that.
+Forming a cluster is the expensive part, because all members start out knowing only n0 and must
+learn about each other. A settled cluster sends little besides probes, and long runs spend most of
+their time in that state.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import count, islice
 from time import perf_counter
 
-from coterie.bench.measure import RUNS, Figure, Progress
+from coterie.bench.measure import RUNS, Measurement, Progress
 from coterie.gossip import Peer
 from coterie.gossip.encryption.sessions import HINT_BYTES, Pair, Pairs
 from coterie.gossip.wire.envelope import HEAD_BYTES, NONCE_BYTES, PAIR, TAG_BYTES
@@ -21,46 +22,48 @@ from coterie.sim.plans.runner import play
 from coterie.sim.search.swarm import draw
 
 PLANS = 50
-"""Random plans, with five members each, in one run of the first figure."""
+"""Number of random five-member plans per run of the swarm measurement."""
 WINDOW_SECONDS = {10: 30.0, 100: 3.0, 1000: 0.5}
-"""Virtual seconds of one run, by number of members."""
+"""Virtual duration of one run, by cluster size."""
 POLL_SECONDS = 0.05
-"""Virtual seconds between two checks whether the cluster has formed."""
+"""Virtual time between checks for convergence."""
 SETTLE_SECONDS = 20.0
-"""Virtual seconds after forming that are not measured: gossip about the joins goes on, among 1,000
-members for some fifteen seconds."""
-FORMING_SECONDS_MAX = 300.0
-"""Limit on the real seconds of forming; beyond it there is a message instead of a figure."""
+"""Unmeasured virtual time after convergence. With 1,000 members, gossip about the joins continues
+for about 15 seconds.
+"""
+FORMING_TIMEOUT_SECONDS = 300.0
+"""Maximum real time for forming a cluster. A size that takes longer is reported and skipped."""
 
 REST_OF_NONCE, TAG = bytes(NONCE_BYTES - HINT_BYTES), bytes(TAG_BYTES)
 
 
-def measure(say: Progress) -> Iterator[Figure]:
-    """The speed of random plans; for each size, the time to form and the speed afterwards."""
-    say(f"five members, {PLANS} random plans")
-    yield Figure.of("sim", "5 members, data, swarm of faults", [*swarm()], "virtual s/s")
+def measure(progress: Progress) -> Iterator[Measurement]:
+    """Measure random plans, then the time to form and the steady-state speed for each size."""
+    progress(f"five members, {PLANS} random plans")
+    yield Measurement.of("sim", "5 members, data, swarm of faults", [*swarm()], "virtual s/s")
     for nodes, window in WINDOW_SECONDS.items():
-        say(f"{nodes:,} members, forming")
+        progress(f"{nodes:,} members, forming")
         simulation = Simulation(nodes=nodes, seed=1)
         wall = form(simulation)
         if not simulation.converged():
-            say(f"not formed after {wall:.0f} s, {simulation.now:.1f} virtual s: gave up")
+            progress(f"not formed after {wall:.0f} s, {simulation.now:.1f} virtual s: gave up")
             continue
         what = f"{nodes:,} members, until formed"
-        yield Figure.of("sim", f"{what}, in the simulation", [simulation.now], "virtual s")
-        yield Figure.of("sim", f"{what}, in real time", [wall], "s")
-        say(f"{nodes:,} members, settled")
+        yield Measurement.of("sim", f"{what}, in the simulation", [simulation.now], "virtual s")
+        yield Measurement.of("sim", f"{what}, in real time", [wall], "s")
+        progress(f"{nodes:,} members, settled")
         simulation.run(SETTLE_SECONDS)
         for what in ("settled", "bare"):
             if what == "bare":
                 strip(simulation)
             speeds = [window / timed_run(simulation, window) for _ in range(RUNS)]
-            yield Figure.of("sim", f"{nodes:,} members, {what}", speeds, "virtual s/s")
+            yield Measurement.of("sim", f"{nodes:,} members, {what}", speeds, "virtual s/s")
 
 
 def swarm() -> Iterator[float]:
-    """The speed of some random plans, complete: with users, faults, checkers, real encryption, and
-    agreement at the end.
+    """Yield the speed of complete random plans: clients, faults, checkers and real encryption.
+
+    Each plan runs until the cluster has converged.
     """
     drawn = (draw(seed) for seed in count())
     plans = list(islice((plan for plan in drawn if plan.nodes == 5), PLANS))
@@ -71,28 +74,26 @@ def swarm() -> Iterator[float]:
 
 
 def strip(simulation: Simulation) -> None:
-    """Switch off encryption and checkers. What remains are the members, the codec and the trace
-    hash.
-    """
-    simulation._world.watch = Blind()
+    """Disable encryption and the checkers, leaving the members, the codec and the trace hash."""
+    simulation._world.watch = NullCheckers()
     for host in simulation._world.hosts:
-        host.process._channel.pairs.__class__ = Plain
+        host.process._channel.pairs.__class__ = PlaintextSessions
 
 
 def unwatched(simulation: Simulation) -> list[Peer]:
-    """The members, from now on without checkers, and without disks, as agents are by default."""
-    simulation._world.watch = Blind()
+    """Disable the checkers, disable persistence as in a default agent, and return the peers."""
+    simulation._world.watch = NullCheckers()
     peers = [host.process for host in simulation._world.hosts]
     for peer in peers:
         peer._persistence._durable = False
     return peers
 
 
-class Plain(Pairs):
-    """Datagrams of the same size, without encryption, once two members have met."""
+class PlaintextSessions(Pairs):
+    """Sessions that skip encryption after the handshake but keep the datagram size."""
 
     def seal(self, pair: Pair, plain: bytes, call_key: bytes) -> bytes:
-        """The nonce is a hint, and zeros."""
+        """Frame the plaintext, using the session hint padded with zeros as the nonce."""
         if not pair.answered:
             return super().seal(pair, plain, call_key)
         return PAIR + pair.hint + REST_OF_NONCE + plain + TAG
@@ -105,40 +106,40 @@ class Plain(Pairs):
         return datagram[HEAD_BYTES:-TAG_BYTES], self._hints[datagram[1 : 1 + HINT_BYTES]], 0
 
 
-class Blind(Checkers):
+class NullCheckers(Checkers):
     """Checkers that ignore steps and datagrams."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.channel = Deaf(0, self.report)
+        self.channel = NullWireChecker(0, self.report)
 
     def stepped(self, *_: object) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def wrote(self, *_: object) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
-class Deaf(Wire):
+class NullWireChecker(Wire):
     """A checker that ignores all datagrams."""
 
     def sent(self, *_: object, **__: object) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def received(self, *_: object) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 def form(simulation: Simulation) -> float:
-    """Run until all members agree or the time is over; return the real seconds of the run."""
+    """Run until the cluster converges or times out, and return the real seconds elapsed."""
     wall = 0.0
-    while wall < FORMING_SECONDS_MAX and not simulation.converged():
+    while wall < FORMING_TIMEOUT_SECONDS and not simulation.converged():
         wall += timed_run(simulation, POLL_SECONDS)
     return wall
 
 
 def timed_run(simulation: Simulation, seconds: float) -> float:
-    """Run for some virtual seconds; return the real ones."""
+    """Run for `seconds` of virtual time, and return the real seconds elapsed."""
     began = perf_counter()
     simulation.run(seconds)
     return perf_counter() - began

@@ -1,7 +1,8 @@
-"""Measures the store of a node: what it costs after years, with many entries, and under load.
+"""Measures the cost of a node's store after long use, with many entries, and under load.
 
-It has to run for years, so its cost should follow what is stored, and never what was written. The
-small sizes show the order of each figure in about two minutes; `full` has those of the targets.
+A node must run for years, so its cost should depend on the data currently stored, not on the write
+history. The small sizes give the order of magnitude in about two minutes. `--full` uses the sizes
+that the targets refer to.
 """
 
 from __future__ import annotations
@@ -10,12 +11,21 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from coterie.bench.measure import Figure, Progress
-from coterie.bench.store_growth import KEYS, MISSING, Grown, boots, changes, draw, replace, rewrite
+from coterie.bench.measure import Measurement, Progress
+from coterie.bench.store_growth import (
+    KEYS,
+    MISSING,
+    GrowthMeasurement,
+    boots,
+    changes,
+    draw,
+    replace,
+    rewrite,
+)
 from coterie.bench.store_speed import entries, few_differ, idle, one_differs, visible, writes
 
-Case = Callable[[int, Progress], Iterator[Figure]]
-"""Measures one thing, with a number of what it is about."""
+Case = Callable[[int, Progress], Iterator[Measurement]]
+"""A benchmark case. The first argument is its size."""
 
 CASES: dict[str, tuple[int, int, Case]] = {
     "changes": (
@@ -33,25 +43,25 @@ CASES: dict[str, tuple[int, int, Case]] = {
     "writes": (20_000, 200_000, writes),
     "idle": (600, 3_600, idle),
 }
-"""The cases: each with its small and its full number."""
+"""The cases by name, each with its small size and its full size."""
 
 
 def measure(
-    say: Progress, *, full: bool = False, only: str = "", plots: Path | None = None
-) -> Iterator[Figure]:
-    """The figures of each case with `only` in its name; also draws their curves into `plots`."""
+    progress: Progress, *, full: bool = False, only: str = "", plots: Path | None = None
+) -> Iterator[Measurement]:
+    """Run the cases whose name contains `only`, and write their plots to `plots`."""
     chosen = {name: case for name, case in CASES.items() if only in name}
     if not chosen:
-        say(f"no case has {only!r} in its name: {', '.join(CASES)}")
+        progress(f"no case matches {only!r}; available cases: {', '.join(CASES)}")
     curves = []
     for small, large, case in chosen.values():
-        for figure in case(large if full else small, say):
-            if isinstance(figure, Grown):
-                curves.append(figure)
-            yield figure
+        for measurement in case(large if full else small, progress):
+            if isinstance(measurement, GrowthMeasurement):
+                curves.append(measurement)
+            yield measurement
     if plots is not None and curves:
         plots.mkdir(parents=True, exist_ok=True)
         try:
-            say(f"drawn: {draw(curves, plots)}")
+            progress(f"wrote {draw(curves, plots)}")
         except ModuleNotFoundError:
-            say(MISSING)
+            progress(MISSING)

@@ -1,7 +1,8 @@
-"""Measures what the store costs after many changes and after many boots: it should be as before.
+"""Measures whether the cost of the store stays flat over many changes and many restarts.
 
-The changes are made by real members with data directories. The boots are simulated, because ten
-thousand real ones would take hours; a message, a disk and the load of a state are the same there.
+Changes are made by real members with data directories. Restarts are simulated, because ten thousand
+real restarts would take hours, and messages, disk records and state loading are the same in the
+simulator.
 """
 
 from __future__ import annotations
@@ -18,58 +19,58 @@ from statistics import median
 from typing import Any
 
 from coterie import Node
-from coterie.bench.measure import Figure, Progress
-from coterie.bench.membership_plots import LOOKS as LINES
-from coterie.bench.membership_plots import MISSING, STYLE
-from coterie.bench.store_members import SYNC_SECONDS_MAX, Members, message_bytes
+from coterie.bench.measure import Measurement, Progress
+from coterie.bench.membership_plots import LINE_STYLES, MISSING, STYLE
+from coterie.bench.store_members import SYNC_TIMEOUT_SECONDS, Members, message_bytes
 from coterie.sim import Simulation
 
 MEMBERS = 5
 KEYS = 1_000
-AT_ONCE = 10_000
-"""Changes of a member before the next one writes."""
-LOOKS = 10
-"""Looks at the members on the way."""
+CHANGES_PER_WRITER = 10_000
+"""Number of changes that a member makes before the next member takes over."""
+SAMPLE_POINTS = 10
+"""Number of sampling points after the initial sample."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Grown(Figure):
-    """A figure with its values on the way."""
+class GrowthMeasurement(Measurement):
+    """A measurement together with its intermediate values."""
 
     quantity: str
     series: str
-    """Which of several curves of that quantity this is."""
+    """Distinguishes several curves of the same quantity."""
     against: str
-    """What there are more and more of."""
+    """The label of the x axis, such as "changes" or "boots"."""
     points: tuple[tuple[int, float], ...]
-    """Their numbers, each with the value then."""
+    """The `(x, value)` points of the curve."""
 
 
 @dataclass(frozen=True, slots=True)
 class Curves:
-    """Takes the points of several curves."""
+    """Collects the points of several curves."""
 
-    say: Progress
+    progress: Progress
     against: str
     where: str = ""
     points: dict[str, list[tuple[int, float]]] = field(default_factory=dict)
-    """Those of each quantity."""
+    """The points for each quantity."""
 
     def add(self, number: int, **quantities: float) -> None:
-        """The values after that many."""
+        """Record the values of `quantities` at x position `number`."""
         values = ", ".join(f"{quantity} {value:.1f}" for quantity, value in quantities.items())
-        self.say(f"{number:,} {self.against}{self.where}: {values}")
+        self.progress(f"{number:,} {self.against}{self.where}: {values}")
         for quantity, value in quantities.items():
             self.points.setdefault(quantity, []).append((number, value))
 
-    def figures(self, units: Mapping[str, tuple[str, str, str]]) -> Iterator[Grown]:
-        """A figure for each quantity: its last value, with the extremes. `units` has the words, the
-        unit and the bar of each.
+    def figures(self, units: Mapping[str, tuple[str, str, str]]) -> Iterator[GrowthMeasurement]:
+        """Yield the final value and the range of each quantity.
+
+        `units` maps each quantity to its label, unit and target.
         """
         for name, (quantity, unit, bar) in units.items():
             points = self.points[name]
             values = [value for _, value in points]
-            yield Grown(
+            yield GrowthMeasurement(
                 topic="store",
                 what=f"{quantity}, after {points[-1][0]:,} {self.against}{self.where}",
                 value=values[-1],
@@ -87,30 +88,30 @@ class Curves:
 # Changes.
 
 Change = Callable[[Node, int, int], Awaitable[None]]
-"""Makes that many changes, after that many that were made before."""
+"""Called as `change(node, number, before)` to make `number` changes after `before` earlier ones."""
 
 
-def changes(number: int, say: Progress, *, change: Change, what: str) -> Iterator[Figure]:
-    """Five members write and delete in turn, and one of them restarts now and then."""
-    curves, wanted, done = Curves(say, "changes", f" of {what}"), "", 0
+def changes(number: int, progress: Progress, *, change: Change, what: str) -> Iterator[Measurement]:
+    """Measure growth while five members take turns writing and one restarts periodically."""
+    curves, wanted, done = Curves(progress, "changes", f" of {what}"), "", 0
     with (
-        tempfile.TemporaryDirectory(prefix="coterie-") as folder,
-        Members(MEMBERS, Path(folder)) as cluster,
+        tempfile.TemporaryDirectory(prefix="coterie-") as directory,
+        Members(MEMBERS, Path(directory)) as cluster,
     ):
         *stay, _ = cluster.running
         before = [(member.memory, member.disk) for member in stay]
-        for look in range(LOOKS + 1):
-            while done < number * look // LOOKS:
-                writer = cluster.running[done // AT_ONCE % MEMBERS]
-                writer.call(change, AT_ONCE, done)
-                done += AT_ONCE
+        for look in range(SAMPLE_POINTS + 1):
+            while done < number * look // SAMPLE_POINTS:
+                writer = cluster.running[done // CHANGES_PER_WRITER % MEMBERS]
+                writer.call(change, CHANGES_PER_WRITER, done)
+                done += CHANGES_PER_WRITER
             message = stay[0].call(message_bytes, "changed")
             wanted = cluster.settle()
             memory = max(m.memory - then for m, (then, _) in zip(stay, before, strict=True))
             disk = max(m.disk - then for m, (_, then) in zip(stay, before, strict=True))
             start = 1e3 * cluster.restart().catch_up(wanted)
             curves.add(done, memory=memory, disk=disk, message=message, start=start)
-        say("a newcomer")
+        progress("a new member joins")
         took = cluster.add("new", disk=False).catch_up(wanted)
     yield from curves.figures(
         {
@@ -121,13 +122,11 @@ def changes(number: int, say: Progress, *, change: Change, what: str) -> Iterato
         }
     )
     after = f"after {done:,} changes of {what}"
-    yield Figure.of("store", f"a newcomer has all, {after}", [took], "s", bar="≤ 1")
+    yield Measurement.of("store", f"a newcomer has all, {after}", [took], "s", bar="≤ 1")
 
 
 async def rewrite(node: Node, number: int, before: int) -> None:
-    """Go through the same keys again and again, delete some and write the others, until all members
-    have it. There were that many changes `before`.
-    """
+    """Overwrite or delete a fixed set of keys `number` times, and wait for full replication."""
     values, random = node.map("changed"), Random(before)
     for done in range(number):
         key = f"user/{done % KEYS:04}"
@@ -135,30 +134,30 @@ async def rewrite(node: Node, number: int, before: int) -> None:
             del values[key]
         else:
             values[key] = done
-    await node.sync(acks="all", timeout=SYNC_SECONDS_MAX)
+    await node.sync(acks="all", timeout=SYNC_TIMEOUT_SECONDS)
 
 
 async def replace(node: Node, number: int, before: int) -> None:
-    """Add elements, each once, and remove the oldest ones, until all members have it."""
+    """Add unique elements while removing the oldest, and wait for full replication."""
     elements = node.set("sessions")
     for at in range(before // 2, (before + number) // 2):
         elements.add(f"session/{at:08}")
         elements.discard(f"session/{at - KEYS:08}")
-    await node.sync(acks="all", timeout=SYNC_SECONDS_MAX)
+    await node.sync(acks="all", timeout=SYNC_TIMEOUT_SECONDS)
 
 
-# Boots.
+# Restarts.
 
 
-def boots(number: int, say: Progress, *, disks: bool) -> Iterator[Figure]:
-    """Members crash and come back in turn, and each process writes and counts."""
-    curves = Curves(say, "boots", " with disks" if disks else " without disks")
+def boots(number: int, progress: Progress, *, disks: bool) -> Iterator[Measurement]:
+    """Measure growth while members crash and restart in turn, writing after each restart."""
+    curves = Curves(progress, "boots", " with disks" if disks else " without disks")
     sim = Simulation(nodes=MEMBERS)
     sim.run_until(Simulation.converged, timeout=60)
     done = 0
-    for look in range(LOOKS + 1):
+    for look in range(SAMPLE_POINTS + 1):
         starts = []
-        while done < number * look // LOOKS:
+        while done < number * look // SAMPLE_POINTS:
             starts.append(1e3 * boot(sim, done, disks=disks))
             done += 1
         sim.run(10.0)
@@ -168,7 +167,8 @@ def boots(number: int, say: Progress, *, disks: bool) -> Iterator[Figure]:
         records = sim["n0"].snapshot().records.items()
         curves.add(
             done,
-            counter=counter - other,  # without the context, which both have
+            # Subtract the causal context, which both counters include.
+            counter=counter - other,
             disk=sum(len(key) + len(value) for key, value in records) / 1024,
             message=simulated_message(sim),
             **({"start": median(starts)} if starts else {}),
@@ -184,7 +184,7 @@ def boots(number: int, say: Progress, *, disks: bool) -> Iterator[Figure]:
 
 
 def boot(sim: Simulation, number: int, *, disks: bool) -> float:
-    """Crash a member and start it again; return the CPU time that all members had for that."""
+    """Crash and restart a member, and return the CPU seconds used by all members."""
     node = sim.nodes[number % MEMBERS]
     node.crash()
     sim.run(0.5)
@@ -199,7 +199,7 @@ def boot(sim: Simulation, number: int, *, disks: bool) -> float:
 
 
 def simulated_message(sim: Simulation) -> float:
-    """The size of a datagram that tells of a put."""
+    """Return the size of a datagram that replicates one put."""
     node = sim["n0"]
     before = node.statistics()
     node.map("last")["boot"] = -1
@@ -212,12 +212,14 @@ def simulated_message(sim: Simulation) -> float:
 __all__ = ["MISSING", "draw"]
 
 
-def draw(curves: Sequence[Grown], directory: Path) -> Path:
-    """Draw a column of panels for changes and one for boots, with a panel for each quantity;
-    `ModuleNotFoundError` without matplotlib.
+def draw(curves: Sequence[GrowthMeasurement], directory: Path) -> Path:
+    """Plot one panel per quantity, with one column for changes and one for restarts.
+
+    Raises:
+        ModuleNotFoundError: matplotlib is not installed.
     """
     matplotlib, figures = import_module("matplotlib"), import_module("matplotlib.figure")
-    columns: dict[str, dict[str, list[Grown]]] = {}
+    columns: dict[str, dict[str, list[GrowthMeasurement]]] = {}
     for curve in curves:
         columns.setdefault(curve.against, {}).setdefault(curve.quantity, []).append(curve)
     path = directory / "growth.svg"
@@ -234,9 +236,9 @@ def draw(curves: Sequence[Grown], directory: Path) -> Path:
     return path
 
 
-def plot(panel: Any, curves: Sequence[Grown]) -> None:
-    """Draw the curves of one quantity, from 0 on, so that what is flat looks flat."""
-    for curve, (colour, line, marker) in zip(curves, cycle(LINES)):
+def plot(panel: Any, curves: Sequence[GrowthMeasurement]) -> None:
+    """Plot the curves of one quantity. The y axis includes 0, so that flat curves look flat."""
+    for curve, (colour, line, marker) in zip(curves, cycle(LINE_STYLES)):
         look = {"color": colour, "ls": line, "lw": 2, "marker": marker, "ms": 5}
         panel.plot(*zip(*curve.points, strict=True), label=curve.series, **look)
     panel.set_ylim(min(0, *(curve.low for curve in curves)), 1.5 * max(c.high for c in curves))

@@ -1,7 +1,7 @@
-"""Real members for the topic `store`: each is a node in a process of its own, which runs functions.
+"""Real members for the `store` topic. Each is a node in its own process that runs functions.
 
-A benchmark gives a member an async function, which is called there with its node. Memory is read
-from the kernel, and the disk from the sizes of files, so a member does not measure itself.
+A benchmark sends an async function to a member, which calls it with its node. Memory is read from
+the kernel and disk usage from file sizes, so a member never measures itself.
 """
 
 from __future__ import annotations
@@ -24,38 +24,38 @@ from coterie.bench.agents import cpu_seconds, mebibytes, wait_for
 P = ParamSpec("P")
 R = TypeVar("R")
 
-SYNC_SECONDS_MAX = 600.0
-"""Limit on the seconds until a member has the data of the others."""
+SYNC_TIMEOUT_SECONDS = 600.0
+"""Maximum time for a member to receive the data of the other members."""
 
 PUTS = 15
-"""Puts whose datagrams are looked at for the size of a message."""
+"""Number of puts sampled to determine the message size."""
 
 
 class Member:
-    """A member on loopback; its process ends with `close`, or when this one ends."""
+    """A member on loopback. Its process exits on `close`, or when the parent process exits."""
 
     def __init__(self, name: str, join: Sequence[str] = (), data: Path | None = None) -> None:
-        """Start it, and wait until its node runs."""
+        """Start the process and wait until its node is running."""
         self.name, self.data = name, data
         context = multiprocessing.get_context("spawn")
-        self._line, theirs = context.Pipe()
+        self._pipe, theirs = context.Pipe()
         settings = {"name": name, "bind": "127.0.0.1:0", "join": join, "data_dir": data}
         self._process = context.Process(target=serve, args=(theirs, settings), daemon=True)
         self._process.start()
         theirs.close()
         self.address: str
         self.started: float
-        """The seconds that the start of its node took, without that of Python."""
+        """The startup time of the node in seconds, excluding interpreter startup."""
         self.address, self.started = self.answer()
 
     def call(
         self,
         function: Callable[Concatenate[Node, P], Awaitable[R]],
         *args: P.args,
-        **named: P.kwargs,
+        **kwargs: P.kwargs,
     ) -> R:
-        """What this function returns there."""
-        self.ask(function, *args, **named)
+        """Run `function` in the member's process, and return its result."""
+        self.ask(function, *args, **kwargs)
         result: R = self.answer()
         return result
 
@@ -63,93 +63,99 @@ class Member:
         self,
         function: Callable[Concatenate[Node, P], Awaitable[object]],
         *args: P.args,
-        **named: P.kwargs,
+        **kwargs: P.kwargs,
     ) -> None:
-        """Let it run a function, without waiting: `answer` does."""
-        self._line.send((function, args, named))
+        """Start `function` in the member's process. Call `answer` to wait for the result."""
+        self._pipe.send((function, args, kwargs))
 
     def answer(self) -> Any:
-        return self._line.recv()
+        return self._pipe.recv()
 
     def catch_up(self, wanted: str) -> float:
-        """The seconds from its start until it has the data with this digest; call it at once."""
+        """Return the seconds from startup until the data matches the digest `wanted`.
+
+        Call this immediately after the member has started.
+        """
         return self.started + self.call(until_equal, wanted)
 
     @property
     def cpu_seconds(self) -> float:
-        """The CPU time of its process so far."""
+        """The CPU time that the process has used so far."""
         assert self._process.pid is not None
         return cpu_seconds(self._process.pid)
 
     @property
     def memory(self) -> float:
-        """The memory of this process alone, in MiB."""
+        """The private memory of the process, in MiB."""
         return mebibytes(self._process.pid, "Private_")
 
     @property
     def disk(self) -> float:
-        """The size of its data directory, in MiB."""
-        assert self.data is not None, "a member without a directory"
+        """The size of the data directory, in MiB."""
+        assert self.data is not None, "the member has no data directory"
         return sum(path.stat().st_size for path in self.data.iterdir()) / 2**20
 
     def kill(self) -> None:
-        """End its process at once, without a word to the others."""
+        """Kill the process without leaving the cluster."""
         self._process.kill()
 
     def close(self) -> None:
-        """Let it leave, and wait for the end of its process."""
-        self._line.close()
+        """Make the member leave, and wait for its process to exit."""
+        self._pipe.close()
         self._process.join()
 
 
-def serve(line: Connection, settings: dict[str, Any]) -> None:
-    """The process of a member: run functions until the other end is closed."""
-    logging.getLogger("coterie").setLevel(logging.ERROR)  # not that the last member leaves
-    trio.run(take_part, line, settings)
+def serve(pipe: Connection, settings: dict[str, Any]) -> None:
+    """Run a member process until the parent closes the pipe."""
+    # Suppress the warning that the last member is leaving.
+    logging.getLogger("coterie").setLevel(logging.ERROR)
+    trio.run(run_node, pipe, settings)
 
 
-async def take_part(line: Connection, settings: dict[str, Any]) -> None:
-    """Start the node, and call what comes through the pipe with it."""
+async def run_node(pipe: Connection, settings: dict[str, Any]) -> None:
+    """Start the node, and run each function received through the pipe."""
     began = time.perf_counter()
     async with Node(Config(profile="local", **settings)) as node:
-        line.send((str(node.address), time.perf_counter() - began))
+        pipe.send((str(node.address), time.perf_counter() - began))
         while True:
             try:
-                function, args, named = await trio.to_thread.run_sync(line.recv)
+                function, args, kwargs = await trio.to_thread.run_sync(pipe.recv)
             except EOFError:
                 return
-            line.send(await function(node, *args, **named))
+            pipe.send(await function(node, *args, **kwargs))
 
 
 class Members(ExitStack):
-    """Members of one cluster; the end of the block lets them leave."""
+    """The members of one cluster. They leave when the `with` block exits."""
 
-    def __init__(self, size: int, folder: Path | None = None) -> None:
-        """Start that many; with `folder`, each has a data directory in it."""
+    def __init__(self, size: int, directory: Path | None = None) -> None:
+        """Start `size` members. If `directory` is given, each gets a data directory inside it."""
         super().__init__()
-        self._folder = folder
+        self._directory = directory
         self.running: list[Member] = []
         for number in range(size):
             self.add(f"m{number}")
-        wait_for(lambda: all(m.call(sees) == size for m in self.running), "to see each other")
+        wait_for(
+            lambda: all(m.call(count_alive) == size for m in self.running), "to see each other"
+        )
 
     def add(self, name: str, *, disk: bool = True) -> Member:
-        """Start one more, under a new name or under that of one that ended."""
+        """Start another member. `name` may be new or belong to a member that has exited."""
         join = [self.running[0].address] if self.running else []
-        data = self._folder / name if self._folder is not None and disk else None
+        data = self._directory / name if self._directory is not None and disk else None
         member = Member(name, join, data)
         self.callback(member.close)
         self.running.append(member)
         return member
 
     def restart(self) -> Member:
-        """Let the last one leave, and start it again with its data directory."""
+        """Make the last member leave, and restart it with its data directory."""
         last = self.running.pop()
         last.close()
         return self.add(last.name)
 
     def settle(self) -> str:
-        """Wait until all have the same data, and return its digest."""
+        """Wait until all members have the same data, and return its digest."""
 
         def same() -> bool:
             return len({member.call(digest) for member in self.running}) == 1
@@ -158,11 +164,11 @@ class Members(ExitStack):
         return self.running[0].call(digest)
 
 
-# What a member can be asked.
+# Functions that run in a member's process.
 
 
-async def sees(node: Node) -> int:
-    """The members that it sees alive."""
+async def count_alive(node: Node) -> int:
+    """Return the number of members that the node lists as alive."""
     return sum(member.state == "alive" for member in node.members())
 
 
@@ -171,20 +177,20 @@ async def digest(node: Node) -> str:
 
 
 async def until_equal(node: Node, wanted: str) -> float:
-    """Return the seconds until the node has the data with the digest `wanted`, or later data.
+    """Return the seconds until the node's data matches the digest `wanted` or the node is ready.
 
-    A leave and a start may write records of the protocol, which change the digest.
+    Leaving and starting may write protocol records, so the digest may never match exactly.
     """
     began = time.perf_counter()
-    with trio.fail_after(SYNC_SECONDS_MAX):
-        # A watch would take time of its own.
+    with trio.fail_after(SYNC_TIMEOUT_SECONDS):
+        # Poll, because a watch would add to the measured time.
         while node.digest() != wanted and not node.readiness.ready:  # noqa: ASYNC110
             await trio.sleep(0.002)
     return time.perf_counter() - began
 
 
 async def message_bytes(node: Node, name: str) -> float:
-    """The size of a datagram that tells of a put: the median of some."""
+    """Return the median size of a datagram that replicates one put."""
     values, sizes = node.map(name), []
     for number in range(PUTS):
         before = node.statistics()

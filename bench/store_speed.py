@@ -1,7 +1,6 @@
-"""Measures how fast the store is: puts until all members have them, puts on a disk, a start with
-many entries, and finding the few that differ.
+"""Measures store speed: replication latency, durable writes, startup and anti-entropy.
 
-Redis and SQLite, where they are there, do the same beside it, in turns with ours.
+Equivalent runs against SQLite, and against Redis if it is installed, are interleaved.
 """
 
 from __future__ import annotations
@@ -23,62 +22,63 @@ import trio
 from coterie import Node
 from coterie.bench.agents import free_port, wait_for
 from coterie.bench.embed import redis
-from coterie.bench.measure import Beside, Figure, Progress
-from coterie.bench.store_members import SYNC_SECONDS_MAX, Member, Members, digest, sees
+from coterie.bench.measure import Comparison, Measurement, Progress
+from coterie.bench.store_members import SYNC_TIMEOUT_SECONDS, Member, Members, count_alive, digest
 from coterie.crdt import LWWMap
 from coterie.node import EntryPut
 from coterie.sim import Simulation
 from coterie.sim.environment.trace import Kind, Record
 
-of = partial(Figure.of, "store")
+of = partial(Measurement.of, "store")
 
-# Until all members have a put.
+# Replication latency.
 
 MEMBERS = 16
 PUT_INTERVAL_SECONDS = 0.05
-"""Seconds between two puts."""
-FILLED = 1_000
-"""Bytes that are put again, to see how often each member gets them."""
+PADDING_BYTES = 1_000
+"""Padding in bytes for a second series of puts, which reveals how many copies each member gets."""
 MISSING_SECONDS = 10.0
-"""Seconds without any put after which the rest counts as missing."""
+"""Time without a put after which the remaining puts count as missing."""
 COPIES_SECONDS = 0.2
-"""Seconds in which further copies of the last put may arrive."""
+"""Time allowed for duplicates of the last put to arrive."""
 
-# Puts on a disk.
+# Durable writes.
 
-TURNS = 5
+ROUNDS = 5
 TASKS = 64
 BATCH = 100
-"""Puts of a program between two of its awaits."""
+"""Number of puts between two checkpoints of the writing task."""
 ROWS = 2_000
-"""Rows that SQLite saves one by one."""
+"""Number of rows that SQLite commits one at a time."""
 
-# A quiet cluster.
+# An idle cluster.
 
 IDLE_MEMBERS = 5
 IDLE_ENTRIES = 1_000
 
 
-def visible(number: int, say: Progress) -> Iterator[Figure]:
-    """One of many members puts entries: milliseconds until the last of the others can read each."""
-    say(f"{MEMBERS} members start")
+def visible(number: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure the milliseconds from a put until the last other member can read it."""
+    progress(f"{MEMBERS} members start")
     with Members(MEMBERS) as cluster:
         cluster.settle()
-        say(f"{2 * number:,} puts")
+        progress(f"{2 * number:,} puts")
         took, plain = put_for_all(cluster.running, number, 0)
-        _, filled = put_for_all(cluster.running, number, FILLED)
+        _, filled = put_for_all(cluster.running, number, PADDING_BYTES)
     what = f"put on one of {MEMBERS} members, until all have it"
-    say("the same puts with replicas of Redis")
+    progress("the same puts with replicas of Redis")
     theirs = redis_replicas(number)
-    beside = Beside("Redis") if theirs is None else Beside.of("Redis", took, theirs)
+    beside = Comparison("Redis") if theirs is None else Comparison.of("Redis", took, theirs)
     yield of(what, took, "ms", [beside], "≤ 5")
     yield of(f"{what}, 99%", [quantiles(took, n=100)[-1]], "ms", bar="≤ 50")
-    copies = (filled - plain) / (number * FILLED * (MEMBERS - 1))
+    copies = (filled - plain) / (number * PADDING_BYTES * (MEMBERS - 1))
     yield of(f"copies of a put that each of {MEMBERS} members gets", [copies], "", bar="≤ 1.5")
 
 
 def put_for_all(members: Sequence[Member], number: int, size: int) -> tuple[list[float], int]:
-    """The milliseconds until the last member has each put, and the bytes that the others got."""
+    """Return each put's latency to the last member in ms, and the bytes that the readers
+    received.
+    """
     writer, *readers = members
     for reader in readers:
         reader.ask(read, f"puts of {size}", number)
@@ -88,7 +88,7 @@ def put_for_all(members: Sequence[Member], number: int, size: int) -> tuple[list
 
 
 async def put(node: Node, name: str, number: int, size: int, readers: int) -> None:
-    """Put entries with the time, when that many others read them."""
+    """Wait for `readers` members to start watching, then put `number` timestamped entries."""
     listening = node.set(f"readers of {name}")
     async for _ in node.watch(f"readers of {name}"):
         if len(listening) == readers:
@@ -99,7 +99,7 @@ async def put(node: Node, name: str, number: int, size: int, readers: int) -> No
 
 
 async def read(node: Node, name: str, number: int) -> tuple[list[float], int]:
-    """The milliseconds until each put could be read, and the bytes of all datagrams meanwhile."""
+    """Return the latency of each put in milliseconds, and the total bytes received meanwhile."""
     took: dict[object, float] = {}
     changes, before = node.watch(name), node.statistics().bytes_received
     node.set(f"readers of {name}").add(node.name)
@@ -116,7 +116,7 @@ async def read(node: Node, name: str, number: int) -> tuple[list[float], int]:
 
 
 def redis_replicas(number: int) -> list[float] | None:
-    """The milliseconds until as many replicas of a Redis server have a put."""
+    """Return the latency of each put to all Redis replicas in ms, or None without Redis."""
     with ExitStack() as running:
         port = str(free_port(SOCK_STREAM))
         client = running.enter_context(redis("--bind", "127.0.0.1", "--port", port))
@@ -135,31 +135,31 @@ def redis_replicas(number: int) -> list[float] | None:
         return taken
 
 
-# Puts on a disk.
+# Durable writes.
 
 
-def writes(number: int, say: Progress) -> Iterator[Figure]:
-    """Puts in a member with a disk."""
+def writes(number: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure the write throughput of a member with a data directory."""
     rates: dict[str, list[float]] = {name: [] for name in ("at once", "saved", "waits", "SQLite")}
-    with tempfile.TemporaryDirectory(prefix="coterie-") as folder, ExitStack() as running:
-        rows = rows_of_puts(Path(folder) / "rows")
-        member = running.enter_context(closing(Member("disk", data=Path(folder) / "disk")))
-        later = running.enter_context(redis("--appendonly", "yes"))
-        sure = running.enter_context(redis("--appendonly", "yes", "--appendfsync", "always"))
+    with tempfile.TemporaryDirectory(prefix="coterie-") as directory, ExitStack() as running:
+        rows = rows_of_puts(Path(directory) / "rows")
+        member = running.enter_context(closing(Member("disk", data=Path(directory) / "disk")))
+        redis_buffered = running.enter_context(redis("--appendonly", "yes"))
+        redis_fsync = running.enter_context(redis("--appendonly", "yes", "--appendfsync", "always"))
         theirs: dict[str, list[float]] = {"later": [], "sure": []}
-        for turn in range(TURNS):
-            say(f"puts on a disk, {turn + 1} of {TURNS}")
-            at_once, saved = member.call(put_many, number, turn)
-            rates["at once"].append(at_once)
+        for turn in range(ROUNDS):
+            progress(f"puts on a disk, {turn + 1} of {ROUNDS}")
+            unsynced, saved = member.call(put_many, number, turn)
+            rates["at once"].append(unsynced)
             rates["saved"].append(saved)
             rates["waits"].append(member.call(put_and_wait, number // 10, turn))
-            rates["SQLite"].append(insert(rows, Path(folder) / f"{turn}.db"))
-            if later is not None and sure is not None:
-                theirs["later"].append(redis_puts(later, number // 10, 1))
-                theirs["sure"].append(redis_puts(sure, number // 10, TASKS))
-    alone = Beside.of("SQLite", rates["waits"], rates["SQLite"])
+            rates["SQLite"].append(insert(rows, Path(directory) / f"{turn}.db"))
+            if redis_buffered is not None and redis_fsync is not None:
+                theirs["later"].append(redis_puts(redis_buffered, number // 10, 1))
+                theirs["sure"].append(redis_puts(redis_fsync, number // 10, TASKS))
+    alone = Comparison.of("SQLite", rates["waits"], rates["SQLite"])
     redises = [
-        Beside.of("Redis", rates[ours], theirs[how]) if theirs[how] else Beside("Redis")
+        Comparison.of("Redis", rates[ours], theirs[how]) if theirs[how] else Comparison("Redis")
         for ours, how in (("at once", "later"), ("waits", "sure"))
     ]
     yield of("puts on a disk, not waiting", rates["at once"], "/s", redises[:1], "≥ 100,000")
@@ -169,7 +169,7 @@ def writes(number: int, say: Progress) -> Iterator[Figure]:
 
 
 async def put_many(node: Node, number: int, turn: int) -> tuple[float, float]:
-    """Puts a second, until the last one has returned, and until all are saved."""
+    """Return puts per second, measured until the last put returns and until all are persisted."""
     values = node.map("puts")
     began = time.perf_counter()
     for at in range(number):
@@ -182,7 +182,7 @@ async def put_many(node: Node, number: int, turn: int) -> tuple[float, float]:
 
 
 async def put_and_wait(node: Node, number: int, turn: int) -> float:
-    """Puts a second of tasks that wait until each of theirs is saved."""
+    """Return puts per second for concurrent tasks that wait for each put to be persisted."""
     values, numbers = node.map("puts"), iter(range(number))
 
     async def work() -> None:
@@ -198,7 +198,7 @@ async def put_and_wait(node: Node, number: int, turn: int) -> float:
 
 
 def rows_of_puts(data: Path) -> list[tuple[bytes, bytes]]:
-    """The rows that a member saves for some puts."""
+    """Return the database rows that a member writes for `ROWS` puts."""
     member = Member("rows", data=data)
     member.call(put_many, ROWS, 0)
     member.close()
@@ -207,7 +207,7 @@ def rows_of_puts(data: Path) -> list[tuple[bytes, bytes]]:
 
 
 def insert(rows: Sequence[tuple[bytes, bytes]], path: Path) -> float:
-    """Rows a second that SQLite saves, in a transaction each, as safely as a member does."""
+    """Return SQLite's rows per second, with one transaction each and a member's durability."""
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
         database.execute("PRAGMA journal_mode=WAL")
         database.execute("PRAGMA synchronous=FULL")
@@ -218,22 +218,22 @@ def insert(rows: Sequence[tuple[bytes, bytes]], path: Path) -> float:
         return len(rows) / (time.perf_counter() - began)
 
 
-def redis_puts(client: Any, number: int, together: int) -> float:
+def redis_puts(client: Any, number: int, pipeline_size: int) -> float:
     began = time.perf_counter()
-    for first in range(0, number, together):
+    for first in range(0, number, pipeline_size):
         with client.pipeline(transaction=False) as pipeline:
-            for at in range(first, first + together):
+            for at in range(first, first + pipeline_size):
                 pipeline.set(f"{at:07}", at)
             pipeline.execute()
     return number / (time.perf_counter() - began)
 
 
-# A quiet cluster.
+# An idle cluster.
 
 
-def idle(seconds: int, say: Progress) -> Iterator[Figure]:
-    """Datagrams of a cluster that has data and no writes, beyond those of one without data."""
-    say(f"{seconds:,} s of {IDLE_MEMBERS} simulated members, without data and with it")
+def idle(seconds: int, progress: Progress) -> Iterator[Measurement]:
+    """Count the extra datagrams that an idle cluster with data sends compared with an empty one."""
+    progress(f"{seconds:,} s of {IDLE_MEMBERS} simulated members, without data and with it")
     sent = []
     for number in (0, IDLE_ENTRIES):
         sim = Simulation(nodes=IDLE_MEMBERS)
@@ -249,43 +249,43 @@ def idle(seconds: int, say: Progress) -> Iterator[Figure]:
     yield of(what, [sent[1] - sent[0]], "", bar="0")
 
 
-AT_ONCE = 10_000
-"""Entries that are written in one call."""
+UPDATE_BATCH_ENTRIES = 10_000
+"""Number of entries written per call."""
 SHORT, LONG = 16, 1_000
-"""Characters in a value."""
-HASHED = 50
-"""Changes after which the digest is taken."""
+"""Value lengths, in characters."""
+DIGEST_SAMPLES = 50
+"""Number of times that the digest is timed, each after one change."""
 ONE_IN = 1_000
-"""One entry in that many differs."""
-NEAR_SECONDS = 0.005
-"""Virtual seconds: a timer that ends this soon after a datagram belongs to the answer to it."""
+"""One in every `ONE_IN` entries differs."""
+RESPONSE_WINDOW_SECONDS = 0.005
+"""A timer that fires within this virtual time after a datagram is part of the response to it."""
 
 
 def pairs(numbers: Iterable[int], size: int) -> dict[str | bytes, str]:
-    """Entries with values of that many characters."""
+    """Return one entry per number, with values of `size` characters."""
     return {f"key-{at:07}": f"{at:0{size}}" for at in numbers}
 
 
 # Real members.
 
 
-def entries(number: int, say: Progress) -> Iterator[Figure]:
-    """A member with many entries starts from its disk, and a newcomer joins it."""
-    with tempfile.TemporaryDirectory(prefix="coterie-") as folder:
-        say(f"{number:,} entries are written")
-        member = Member("full", data=Path(folder) / "full")
+def entries(number: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure startup from disk with `number` entries, and the initial sync of a new member."""
+    with tempfile.TemporaryDirectory(prefix="coterie-") as directory:
+        progress(f"{number:,} entries are written")
+        member = Member("full", data=Path(directory) / "full")
         member.call(fill, number)
         member.close()
-        say("a member starts with them")
+        progress("a member starts from disk")
         with ExitStack() as running:
             empty = running.enter_context(closing(Member("empty")))
-            member = running.enter_context(closing(Member("full", data=Path(folder) / "full")))
+            member = running.enter_context(closing(Member("full", data=Path(directory) / "full")))
             held, wanted = member.memory, member.call(digest)
-            say("a newcomer joins it")
+            progress("a new member joins")
             newcomer = running.enter_context(closing(Member("new", [member.address])))
             synced = newcomer.catch_up(wanted)
             memory = [held, newcomer.memory]
-            wait_for(lambda: member.call(sees) == 2, "to see each other")
+            wait_for(lambda: member.call(count_alive) == 2, "to see each other")
             hashed = member.call(digests)
             beside = len("key-0000000") + SHORT
             each = [(used - empty.memory) * 2**20 / number - beside for used in memory]
@@ -297,16 +297,18 @@ def entries(number: int, say: Progress) -> Iterator[Figure]:
 
 
 async def fill(node: Node, number: int) -> None:
-    """Write that many entries, and wait until they are on the disk."""
-    for first in range(0, number, AT_ONCE):
-        node.map("many").update(pairs(range(first, min(number, first + AT_ONCE)), SHORT))
-        await node.sync(acks=1, timeout=SYNC_SECONDS_MAX)
+    """Write `number` entries, and wait until they are persisted."""
+    for first in range(0, number, UPDATE_BATCH_ENTRIES):
+        node.map("many").update(
+            pairs(range(first, min(number, first + UPDATE_BATCH_ENTRIES)), SHORT)
+        )
+        await node.sync(acks=1, timeout=SYNC_TIMEOUT_SECONDS)
 
 
 async def digests(node: Node) -> list[float]:
-    """The milliseconds of a digest after one change, again and again."""
+    """Return samples of the milliseconds needed to compute the digest after one change."""
     taken = []
-    for number in range(HASHED):
+    for number in range(DIGEST_SAMPLES):
         node.map("many")["key-0000000"] = f"{number:0{SHORT}}"
         began = time.perf_counter()
         node.digest()
@@ -318,11 +320,11 @@ async def digests(node: Node) -> list[float]:
 # Simulated members.
 
 
-def few_differ(number: int, say: Progress) -> Iterator[Figure]:
-    """Of many large entries, some differ: two members find and exchange them."""
+def few_differ(number: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure the sync of two members when a few of many large entries differ."""
     changed = pairs(range(0, number, ONE_IN), LONG)
     what = f"{len(changed)} of {number:,} entries of {LONG:,} bytes differ"
-    say(what)
+    progress(what)
     sim = filled(number, LONG)
     encoded = len(LWWMap("a").update(changed).to_bytes())
     for how, away, bar in (("log", cut_off, "≤ 1.2"), ("full comparison", absent, "≤ 2")):
@@ -332,9 +334,9 @@ def few_differ(number: int, say: Progress) -> Iterator[Figure]:
         yield of(f"{what}, by {how}: round trips", [trips], "", bar="≤ 3")
 
 
-def one_differs(number: int, say: Progress) -> Iterator[Figure]:
-    """Of very many entries, one differs."""
-    say(f"{number:,} entries, one of which differs")
+def one_differs(number: int, progress: Progress) -> Iterator[Measurement]:
+    """Measure the sync of two members when one of `number` entries differs."""
+    progress(f"{number:,} entries, one of which differs")
     sent, _ = exchange(filled(number, SHORT), {"key-0000000": "other"}, cut_off)
     yield of(f"1 of {number:,} entries differs, by log", [sent], "bytes", bar="≤ 4,000")
 
@@ -342,16 +344,17 @@ def one_differs(number: int, say: Progress) -> Iterator[Figure]:
 def filled(number: int, size: int) -> Simulation:
     sim = Simulation(nodes=2, keep=True)
     sim.run_until(Simulation.converged, timeout=60)
-    for first in range(0, number, AT_ONCE):
-        numbers = range(first, min(number, first + AT_ONCE))
+    for first in range(0, number, UPDATE_BATCH_ENTRIES):
+        numbers = range(first, min(number, first + UPDATE_BATCH_ENTRIES))
         sim["n0"].map("many").update(pairs(numbers, size))
-        sim.run_until(Simulation.converged, timeout=SYNC_SECONDS_MAX)
-    sim.run(10.0)  # all logs are cut
+        sim.run_until(Simulation.converged, timeout=SYNC_TIMEOUT_SECONDS)
+    # Let all members truncate their logs.
+    sim.run(10.0)
     return sim
 
 
 def cut_off(sim: Simulation, change: Callable[[], object]) -> None:
-    """Let a member miss a change for a moment, so that the other one still has it in its log."""
+    """Apply `change` during a brief partition, so that it is still in the writer's log."""
     sim.partition({"n0"}, {"n1"})
     change()
     sim.run(0.1)
@@ -359,7 +362,7 @@ def cut_off(sim: Simulation, change: Callable[[], object]) -> None:
 
 
 def absent(sim: Simulation, change: Callable[[], object]) -> None:
-    """Let a member leave and come back: the other one has cut its log meanwhile."""
+    """Apply `change` while a member is away long enough for the writer to truncate its log."""
     sim["n1"].leave()
     sim.run(5.0)
     change()
@@ -372,30 +375,31 @@ def exchange(
     changed: Mapping[str | bytes, str],
     away: Callable[[Simulation, Callable[[], object]], None],
 ) -> tuple[int, float]:
-    """The bytes and the round trips until a member has what changed while it was `away`."""
+    """Return the bytes and round trips that a member needs to catch up after being `away`."""
     away(sim, lambda: sim["n0"].map("many").update(changed))
     first = len(sim.log)
-    sim.run_until(Simulation.converged, timeout=SYNC_SECONDS_MAX)
+    sim.run_until(Simulation.converged, timeout=SYNC_TIMEOUT_SECONDS)
     log = sim.log[first:]
     sent = sum(len(event.payload) for event in log if event.kind is Kind.DELIVER)
     return sent, round_trips(log, first)
 
 
 def round_trips(log: Sequence[Record], first: int) -> float:
-    """The most datagrams of which each answers the one before, as round trips. `first` is the place
-    of these events in the whole log.
+    """Return the length of the longest request-response chain, in round trips.
+
+    `first` is the index of `log[0]` in the complete log.
     """
     longest = 0
     depths: list[int] = []
     latest: dict[int, tuple[int, int]] = {}
-    """By node, when it last got a datagram, and how many came before that."""
+    """For each node, the time of its last datagram and the chain length at that point."""
     for event in log:
         at, depth = latest.get(event.node, (0, 0))
         if event.kind is Kind.DELIVER:
             depth = 1 + (depths[event.cause - first] if event.cause >= first else 0)
             latest[event.node] = event.at, depth
             longest = max(longest, depth)
-        elif event.at - at > NEAR_SECONDS * 1e9:
+        elif event.at - at > RESPONSE_WINDOW_SECONDS * 1e9:
             depth = 0
         depths.append(depth)
     return longest / 2

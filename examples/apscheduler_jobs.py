@@ -1,10 +1,10 @@
-"""APScheduler: of all processes that run this, one runs the job, and each run happens once.
+"""APScheduler with leader election: only one process runs the job, and no run is repeated.
 
     pip install apscheduler
     python examples/apscheduler_jobs.py
 
-Start it in several terminals, and end the one that reports. Another one goes on with the next run
-that is due, also when it was due before that. The guard for this is in `run_once.py`.
+Start the script in several terminals, then stop the process that is printing reports. Another
+process takes over and catches up on missed runs. `run_once.py` prevents duplicate runs.
 """
 
 import signal
@@ -24,29 +24,31 @@ trigger = CronTrigger(second="*", timezone=UTC)
 
 
 def report(due: datetime, term: Term) -> None:
-    """The job. `str(term)` goes with what it writes, and a database refuses smaller ones."""
+    """Run the job. Send `str(term)` with each write, so that a database can reject stale
+    leaders.
+    """
     print(f"{node.name}: {due:%H:%M:%S} begins", flush=True)
     time.sleep(0.2)
     print(f"{node.name}: {due:%H:%M:%S} ends, by {term}", flush=True)
 
 
 def lead(term: Term) -> None:
-    """Run the schedule for as long as this process leads."""
+    """Run the scheduler until this process loses leadership."""
     scheduler, runs = BlockingScheduler(timezone=UTC), Runs(node, "report", term)
 
     def run_due() -> None:
-        """Run what is due and not recorded."""
+        """Execute every run that is due and has not been recorded yet."""
         due = trigger.get_next_fire_time(runs.last(), datetime.now(UTC))
         while due is not None and due <= datetime.now(UTC) and runs.begin(due):
             report(due, term)
             due = trigger.get_next_fire_time(due, datetime.now(UTC))
 
-    def look() -> None:
+    def stop_if_term_lost() -> None:
         if term.lost:
             scheduler.shutdown(wait=False)
 
     scheduler.add_job(run_due, trigger, next_run_time=datetime.now(UTC), misfire_grace_time=None)
-    scheduler.add_job(look, "interval", seconds=1)
+    scheduler.add_job(stop_if_term_lost, "interval", seconds=1)
     scheduler.start()
 
 
@@ -56,4 +58,4 @@ if __name__ == "__main__":
         while True:
             with node.leadership("reports") as term:
                 lead(term)
-            print(f"{node.name}: another process leads", flush=True)
+            print(f"{node.name}: lost leadership", flush=True)

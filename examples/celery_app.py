@@ -1,10 +1,10 @@
-"""Celery: all worker processes count their tasks together.
+"""Celery: all worker processes share a task counter.
 
     pip install celery
     celery --workdir examples --app celery_app worker --concurrency 4
     python examples/celery_app.py
 
-The last line sends ten tasks. They wait in a folder here; any other broker does as well.
+The last command sends ten tasks. The example uses the filesystem broker, but any broker works.
 """
 
 import tempfile
@@ -16,14 +16,14 @@ from celery.signals import worker_process_init
 
 from coterie import BlockingNode, Config
 
-folder = Path(tempfile.gettempdir(), "celery-example")
-folder.mkdir(exist_ok=True)
+broker_dir = Path(tempfile.gettempdir(), "celery-example")
+broker_dir.mkdir(exist_ok=True)
 
 app = Celery("celery_app", broker="filesystem://")
 app.conf.broker_transport_options = {
-    "data_folder_in": str(folder),
-    "data_folder_out": str(folder),
-    "control_folder": str(folder / "control"),
+    "data_folder_in": str(broker_dir),
+    "data_folder_out": str(broker_dir),
+    "control_folder": str(broker_dir / "control"),
 }
 
 node = BlockingNode(Config.local("celery-example"))
@@ -31,13 +31,13 @@ node = BlockingNode(Config.local("celery-example"))
 
 @worker_process_init.connect
 def join(**_: Any) -> None:
-    """Each process that runs tasks is a member; it leaves by itself when it ends."""
+    """Join the cluster in each worker process. The node leaves automatically at exit."""
     node.start()
 
 
 @app.task
 def work() -> None:
-    """A task that is counted."""
+    """Count this task and print the total."""
     node.counter("tasks").increment()
     print(f"{node.name}: {node.counter('tasks').value} tasks are done")
 

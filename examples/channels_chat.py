@@ -1,10 +1,10 @@
-"""A chat in Django Channels, over several processes and without Redis.
+"""A Django Channels chat that runs across several processes without Redis.
 
 pip install "coterie[channels]" "uvicorn[standard]"
 uvicorn --app-dir examples channels_chat:application --port 9001
 python -m websockets ws://127.0.0.1:9001/tea
 
-Start it again at another port: who is in a room there, reads the same.
+Start a second server on another port. Clients of both servers share the same rooms.
 """
 
 import json
@@ -34,8 +34,8 @@ if not settings.configured:  # settings.py
 use(BlockingNode(Config.local("chat-example"), after_fork="rejoin"))
 
 
-class Visitor(AsyncJsonWebsocketConsumer):
-    """One browser, in the room that its address names."""
+class ChatConsumer(AsyncJsonWebsocketConsumer):
+    """A WebSocket connection to the room named in its URL."""
 
     async def connect(self) -> None:
         """Enter the room."""
@@ -43,30 +43,30 @@ class Visitor(AsyncJsonWebsocketConsumer):
         await self.channel_layer.group_add(self.room, self.channel_name)
         await self.accept()
 
-    async def disconnect(self, code: int) -> None:  # noqa: ARG002  # Channels gives it
-        """Leave it."""
+    async def disconnect(self, code: int) -> None:  # noqa: ARG002
+        """Leave the room."""
         await self.channel_layer.group_discard(self.room, self.channel_name)
 
     async def receive_json(self, content: object) -> None:
-        """Tell the room what this browser said."""
+        """Forward a message from this client to the room."""
         await self.channel_layer.group_send(self.room, {"type": "said", "what": content})
 
     async def said(self, event: dict[str, object]) -> None:
-        """Tell this browser what was said in the room."""
+        """Forward a message from the room to this client."""
         await self.send_json(event["what"])
 
 
 def announce(request: HttpRequest, room: str) -> JsonResponse:
-    """Tell a room what was posted: an ordinary view can do it, too."""
-    what = json.loads(request.body)
-    async_to_sync(get_channel_layer().group_send)(room, {"type": "said", "what": what})
-    return JsonResponse({"said": what})
+    """Send the request body to a room. Ordinary views can use the channel layer too."""
+    message = json.loads(request.body)
+    async_to_sync(get_channel_layer().group_send)(room, {"type": "said", "what": message})
+    return JsonResponse({"said": message})
 
 
 urlpatterns = [path("<room>", announce)]
 application = ProtocolTypeRouter(
     {
         "http": get_asgi_application(),
-        "websocket": URLRouter([path("<room>", Visitor.as_asgi())]),
+        "websocket": URLRouter([path("<room>", ChatConsumer.as_asgi())]),
     }
 )

@@ -1,4 +1,4 @@
-"""Django in one file: all processes that serve it count their requests together.
+"""A single-file Django site whose processes share a request counter.
 
 pip install django gunicorn
 python examples/django_site.py runserver
@@ -30,17 +30,17 @@ node = BlockingNode(Config.local("django-example"), after_fork="rejoin")
 
 
 class Site(AppConfig):
-    """Every process of the project is a member, also one that runs a command."""
+    """Makes every process of the project a member, including management commands."""
 
     name = "django_site"
 
     def ready(self) -> None:
-        """Join, when Django has loaded everything."""
+        """Join the cluster once Django has finished loading."""
         node.start()
 
 
 def requests(request: HttpRequest) -> JsonResponse:
-    """Count a POST; show what all processes have counted, and these processes."""
+    """Count a POST request, and return the cluster-wide total and the list of workers."""
     if request.method == "POST":
         node.counter("requests").increment()
     workers = {member.name: member.state for member in node.members()}

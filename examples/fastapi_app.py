@@ -1,4 +1,4 @@
-"""FastAPI under uvicorn: all workers count their requests together.
+"""FastAPI under uvicorn: all workers share a request counter.
 
 pip install fastapi uvicorn
 uvicorn --app-dir examples fastapi_app:app --workers 4
@@ -19,7 +19,7 @@ node = AsyncioNode(Config.local("fastapi-example"))
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    """Each worker is a member while it serves."""
+    """Keep this worker in the cluster while it serves requests."""
     async with node:
         yield
 
@@ -36,6 +36,6 @@ async def count() -> dict[str, Any]:
 
 @app.get("/")
 async def show() -> dict[str, Any]:
-    """The requests that all workers have counted, and these workers."""
+    """Return the cluster-wide request count and the list of workers."""
     workers = {member.name: member.state for member in node.members()}
     return {"requests": node.counter("requests").value, "workers": workers}

@@ -1,4 +1,4 @@
-"""Flask under gunicorn: all workers count their requests together.
+"""Flask under gunicorn: all workers share a request counter.
 
 pip install flask gunicorn
 gunicorn --chdir examples --preload --workers 4 flask_app:app
@@ -12,7 +12,7 @@ from flask import Flask
 
 from coterie import BlockingNode, Config
 
-# With `--preload`, gunicorn imports this once and forks its workers: each of them rejoins.
+# With `--preload`, gunicorn imports this module once and then forks. Each worker rejoins.
 node = BlockingNode(Config.local("flask-example"), after_fork="rejoin").start()
 app = Flask(__name__)
 
@@ -26,6 +26,6 @@ def count() -> dict[str, Any]:
 
 @app.get("/")
 def show() -> dict[str, Any]:
-    """The requests that all workers have counted, and these workers."""
+    """Return the cluster-wide request count and the list of workers."""
     workers = {member.name: member.state for member in node.members()}
     return {"requests": node.counter("requests").value, "workers": workers}

@@ -1,11 +1,11 @@
-"""RabbitMQ: all processes that run this hear the messages of one queue, and can send to another.
+"""A RabbitMQ bridge: every process receives the messages of one queue and can send to another.
 
     pip install kombu
     python examples/message_queues.py
 
-Start it in several terminals. What arrives in the queue `to-cluster` is printed in all of them, and
-words after the command go to the queue `from-cluster`. Restart the broker, or kill the process that
-leads: no message is lost, and some may come twice.
+Start the script in several terminals. Every process prints the messages that arrive in the
+`to-cluster` queue, and command-line arguments are sent to the `from-cluster` queue. If you restart
+the broker or kill the leader, no message is lost, although some may be delivered twice.
 """
 
 import os
@@ -24,36 +24,40 @@ from coterie.node import UserEvent
 node = BlockingNode(Config.local("queue-example"))
 broker = kombu.Connection(
     os.environ.get("AMQP_URL", "amqp://localhost"),
-    transport_options={"confirm_publish": True},  # `publish` returns when the broker has confirmed
+    # Make `publish` wait for the broker's confirmation.
+    transport_options={"confirm_publish": True},
 )
 to_cluster, from_cluster = kombu.Queue("to-cluster"), kombu.Queue("from-cluster")
 
 
 def send(body: str) -> None:
-    """Return when all members have the message. The one that leads forwards it."""
+    """Store a message for the leader to forward, and wait until all members have it."""
     node.map("to the queue")[f"{time.time_ns()} {uuid4()}"] = body
     node.sync(acks="all", timeout=10)
 
 
 def forward(producer: kombu.Producer) -> None:
-    """Give the broker what was sent, the oldest first, and remove what it has confirmed."""
+    """Publish pending messages, oldest first, and remove each one once the broker confirms it."""
     waiting = node.map("to the queue")
     for key, body in sorted(waiting.items()):
         producer.publish(
             body, routing_key=from_cluster.name, declare=[from_cluster],
             delivery_mode="persistent", mandatory=True, message_id=key,
         )  # fmt: skip
-        with suppress(KeyError):  # the leader of another side of a partition has sent it, too
+        # During a partition, the other side's leader may also have sent and removed it.
+        with suppress(KeyError):
             del waiting[key]
 
 
-def tell(message: kombu.Message) -> None:
-    """Acknowledge a message when all members have heard it. They hear the question after it, so
-    those that answer have it.
+def broadcast_and_ack(message: kombu.Message) -> None:
+    """Broadcast a message, and acknowledge it once all members have received it.
+
+    Members receive the query after the broadcast, so a response proves that the message arrived.
     """
     try:
         node.broadcast("from the queue", message.body)
-    except ValueError:  # more than 64 KiB
+    # The message exceeds the 64 KiB limit for broadcasts.
+    except ValueError:
         message.reject()
         return
     for _ in node.query("heard", timeout=5):
@@ -62,22 +66,24 @@ def tell(message: kombu.Message) -> None:
 
 
 def lead() -> None:
-    """Carry messages both ways while this member leads and the broker answers."""
+    """Relay messages in both directions while this member is the leader and the broker is up."""
     with node.leadership("message queues") as term, broker.clone() as connection:
         connection.connect()
         producer = connection.Producer()
-        with connection.Consumer([to_cluster], on_message=tell, prefetch_count=1):
+        with connection.Consumer([to_cluster], on_message=broadcast_and_ack, prefetch_count=1):
             while not term.lost:
                 forward(producer)
-                with suppress(TimeoutError):  # nothing came
+                # A timeout only means that no message arrived.
+                with suppress(TimeoutError):
                     connection.drain_events(timeout=0.1)
 
 
 def listen(messages) -> None:
-    """What a program does with the messages."""
+    """Print each message. A real application would process the messages here."""
     for message in messages:
-        heard = message.payload if isinstance(message, UserEvent) else message  # some were missed
-        print(f"{node.name} heard {heard}", flush=True)
+        # Any other event reports that messages were missed.
+        body = message.payload if isinstance(message, UserEvent) else message
+        print(f"{node.name} received {body}", flush=True)
 
 
 if __name__ == "__main__":
@@ -91,4 +97,5 @@ if __name__ == "__main__":
                 lead()
             except broker.connection_errors + broker.channel_errors as error:
                 print(f"{node.name}: {error!r}", flush=True)
-                time.sleep(1)  # another member may lead, and reach the broker
+                # Give another member, which may be able to reach the broker, time to take over.
+                time.sleep(1)

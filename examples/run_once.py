@@ -1,8 +1,8 @@
-"""The guard of `apscheduler_jobs.py` and `celery_beat.py`: each run of a job happens once.
+"""Prevents duplicate job runs in `apscheduler_jobs.py` and `celery_beat.py`.
 
-Copy this file next to your scheduler. A run is recorded under its scheduled time before it starts,
-and another member has the record by then. So the next leader knows which runs are due and not
-recorded, and repeats none: also not the one in the middle of which the last leader was killed.
+Copy this file next to your scheduler. Before a run starts, its scheduled time is recorded and
+replicated to another member. The next leader therefore knows which runs are still due, and never
+repeats a run, even one that was interrupted when the previous leader was killed.
 """
 
 from contextlib import suppress
@@ -13,7 +13,7 @@ from coterie.node import SyncTimeout, Term
 
 
 class Runs:
-    """The runs of one job that have begun, as a leader sees them."""
+    """The leader's record of which runs of a job have started."""
 
     def __init__(self, node: BlockingNode, job: str, term: Term) -> None:
         self._node = node
@@ -21,22 +21,25 @@ class Runs:
         self._term = term
 
     def last(self) -> datetime:
-        """The scheduled time of the last run. Those of a new job count from now on."""
+        """Return the scheduled time of the latest run. For a new job, record the current time."""
         if not self._begun:
             self._record(datetime.now(UTC))
         return datetime.fromisoformat(max(self._begun))
 
     def begin(self, due: datetime) -> bool:
-        """Record a run, and say whether it may start: not when it or a later one has begun already,
-        or when another member leads.
+        """Record the run scheduled for `due`, and return whether it may start.
+
+        A run must not start if it or a later run has already started, or if leadership was lost.
         """
         if self._term.lost or due <= self.last():
             return False
         self._record(due)
         running = sum(member.state == "alive" for member in self._node.members())
-        with suppress(SyncTimeout):  # the other one has failed just now
+        # A timeout means that the other member has just failed.
+        with suppress(SyncTimeout):
             self._node.sync(acks=min(2, running), timeout=5)
-        return not self._term.lost  # this process may have stood still until now
+        # Check again, because this process may have been paused in the meantime.
+        return not self._term.lost
 
     def _record(self, due: datetime) -> None:
         key = due.astimezone(UTC).isoformat(timespec="microseconds")

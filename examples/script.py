@@ -1,4 +1,4 @@
-"""A plain script: all processes that run it count their steps together.
+"""A plain script: all processes that run it share a step counter.
 
     python examples/script.py
 
@@ -11,7 +11,8 @@ import time
 
 from coterie import BlockingNode, Config
 
-signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # so that it leaves also when it is stopped
+# Exit normally on SIGTERM, so that the node leaves the cluster gracefully.
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 
 with BlockingNode(Config.local("script-example")) as node:
     for _ in range(60):

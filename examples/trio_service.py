@@ -1,9 +1,9 @@
-"""A service under trio: all processes that run it count their visitors together.
+"""A trio service: all processes that run it share a visitor counter.
 
     python examples/trio_service.py 9001
     nc 127.0.0.1 9001
 
-Start it in several terminals, each time with another port.
+Start it in several terminals, each with a different port.
 """
 
 import signal
@@ -17,7 +17,7 @@ node = Node(Config.local("trio-example"))
 
 
 async def greet(stream: trio.SocketStream) -> None:
-    """Count a visitor, and say how many there were at all processes."""
+    """Count a visitor and reply with the total across all processes."""
     async with stream:
         node.counter("visitors").increment()
         text = f"{node.name}: visitor {node.counter('visitors').value}\n"

@@ -1,4 +1,4 @@
-"""Who is online: a page shows all users with an open web socket, at whichever worker.
+"""Presence: a page that lists every user with an open WebSocket to any worker.
 
 pip install fastapi "uvicorn[standard]"
 uvicorn --app-dir examples who_is_online:app --workers 4
@@ -31,7 +31,7 @@ node = AsyncioNode(Config.local("online-example"))
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    """Each worker is a member while it serves."""
+    """Keep this worker in the cluster while it serves requests."""
     async with node:
         yield
 
@@ -41,26 +41,27 @@ app = FastAPI(lifespan=lifespan)
 
 @app.get("/")
 async def page() -> HTMLResponse:
-    """The page that opens the socket."""
+    """Serve the page that opens the WebSocket."""
     return HTMLResponse(PAGE)
 
 
 @app.websocket("/online/{user}")
 async def online(socket: WebSocket, user: str) -> None:
-    """A user is present as long as a socket is open, and hears of the others meanwhile."""
+    """Mark `user` as present while the socket is open, and stream presence changes to it."""
     lobby = node.presence("lobby")
 
-    async def tell() -> None:
-        """Tell who is here, and then each change."""
+    async def send_changes() -> None:
+        """Send the current users, followed by each change."""
         async for change in lobby.watch():
             await socket.send_json({"user": change.entry, "here": isinstance(change, Arrived)})
 
     await socket.accept()
     lobby.add(user)
-    telling = asyncio.create_task(tell())
+    sender = asyncio.create_task(send_changes())
     try:
         async for _ in socket.iter_text():
-            pass  # until the socket is closed
+            # Discard input until the socket closes.
+            pass
     finally:
-        telling.cancel()
+        sender.cancel()
         lobby.discard(user)

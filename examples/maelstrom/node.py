@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
-"""A node for Maelstrom, which tests distributed systems: https://github.com/jepsen-io/maelstrom
+"""A node for the Maelstrom distributed systems workbench: https://github.com/jepsen-io/maelstrom
 
     maelstrom test -w g-set --bin examples/maelstrom/node.py --nemesis partition -- g-set
 
-The other workloads are `broadcast`, `g-counter` and `pn-counter`; see docs/simulation.md. A `Peer`
-does no I/O. Here, its datagrams are messages of Maelstrom's network, which is JSON on standard
-input and output.
+The `broadcast`, `g-counter` and `pn-counter` workloads are also supported. A `Peer` does no I/O, so
+this driver can carry its datagrams over Maelstrom's network, as JSON on standard input and output.
 """
 
 import json
@@ -26,11 +25,11 @@ WORKLOADS = {
     "g-counter": (GCounter, "value"),
     "pn-counter": (PNCounter, "value"),
 }
-"""The type for each workload, and what the answer to a read calls its value."""
+"""For each workload, the CRDT type and the field that holds the value in a read response."""
 
 
 class Node:
-    """A peer, and the value that Maelstrom's clients change and read."""
+    """A peer and the CRDT that Maelstrom's clients update and read."""
 
     def __init__(self, workload: str, name: str, names: list[str]) -> None:
         self.name, self.names = name, names
@@ -48,19 +47,19 @@ class Node:
         self.peer.start(time.monotonic_ns(), join=[self.address(other) for other in names])
 
     def address(self, name: str) -> Address:
-        """Members have addresses, and Maelstrom's nodes only names: their places take the ports."""
+        """Map a Maelstrom node name to an address, using its position in the list as the port."""
         return Address("127.0.0.1", 1 + self.names.index(name))
 
     def receive(self, source: str, body: dict[str, Any]) -> None:
-        """Take a datagram of another node, or answer a client."""
+        """Process a datagram from another node, or respond to a client request."""
         if body["type"] == "datagram":
             datagram = b64decode(body["datagram"])
             self.peer.receive(datagram, self.address(source), time.monotonic_ns())
         else:
-            self.send(source, self.answer(body) | {"in_reply_to": body["msg_id"]})
+            self.send(source, self.handle_request(body) | {"in_reply_to": body["msg_id"]})
 
-    def answer(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Do what a client asks for. The other nodes hear of a change after the answer."""
+    def handle_request(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Execute a client request and return the response. Changes replicate asynchronously."""
         match request:
             case {"type": "read"}:
                 return {"type": "read_ok", self.key: self.value.value}
@@ -71,18 +70,22 @@ class Node:
             case {"type": "add", "delta": delta}:
                 self.value.increment(delta)
             case {"type": "init" | "topology"}:
-                pass  # members choose themselves whom to tell
+                # Members choose their own gossip targets, so the topology is ignored.
+                pass
             case _:
                 return {"type": "error", "code": 10, "text": "not supported"}
         return {"type": f"{request['type']}_ok"}
 
     def send(self, to: str, body: dict[str, Any]) -> None:
-        """Give a message to Maelstrom's network."""
+        """Write a message to Maelstrom's network."""
         message = {"src": self.name, "dest": to, "body": body}
-        print(json.dumps(message, default=list))  # JSON has no sets
+        # JSON has no sets, so encode them as lists.
+        print(json.dumps(message, default=list))
 
     def perform(self) -> None:
-        """Send the peer's datagrams. Its other effects tell of members, which nobody asks for."""
+        """Send the peer's datagrams. The other effects are membership events, which are not
+        needed.
+        """
         for effect in self.peer.effects():
             if isinstance(effect, Transmit):
                 datagram = b64encode(effect.datagram).decode()
@@ -92,10 +95,10 @@ class Node:
 
 
 def main(workload: str) -> None:
-    """Drive a node until standard input ends."""
-    node, pause, rest = None, None, b""
+    """Drive a node until standard input is closed."""
+    node, timeout, rest = None, None, b""
     while True:
-        if not select([0], [], [], pause)[0]:
+        if not select([0], [], [], timeout)[0]:
             node.peer.wake(time.monotonic_ns())
         elif part := os.read(0, 65536):
             *lines, rest = (rest + part).split(b"\n")
@@ -103,13 +106,14 @@ def main(workload: str) -> None:
                 source, body = message["src"], message["body"]
                 if body["type"] == "init":
                     node = Node(workload, body["node_id"], body["node_ids"])
-                if node is not None:  # other nodes may call before that, and will call again
+                # Join requests that arrive before "init" are dropped. Their senders retry.
+                if node is not None:
                     node.receive(source, body)
         else:
             return
         if node is not None:
             node.perform()
-            pause = max(0, node.peer.next_wake - time.monotonic_ns()) / 1e9
+            timeout = max(0, node.peer.next_wake - time.monotonic_ns()) / 1e9
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Seats of one concert, sold at several desks, each beside a member of the cluster of its own.
+"""Ticket desks that sell seats for one concert. Each desk has its own cluster member.
 
-A desk answers at once, also when it reaches no other desk. The first kind of desk looks at the
-common number of free seats, which during a partition is two numbers. The second kind sells only
-what it has the right to sell.
+A desk responds immediately, even if it cannot reach the other desks. `NaiveDesk` checks a shared
+counter of free seats, which diverges during a partition. `CarefulDesk` uses a bounded counter and
+sells only the seats that it holds the rights to.
 """
 
 from __future__ import annotations
@@ -13,23 +13,21 @@ from coterie.crdt import InsufficientRights
 from coterie.node import Node
 
 SHARE = 4
-"""Seats that each desk brings in: the hall has so many for each of them."""
+"""Number of seats that each desk contributes to the hall."""
 
 
 class NaiveDesk:
-    """Sells while the counter says that there is a seat. Two desks that do not reach each other
-    both see the last one.
-    """
+    """Sells while the counter is positive, so two partitioned desks can both sell the last seat."""
 
     def __init__(self, node: Node) -> None:
         self._free = node.counter("free seats")
 
     def open(self) -> None:
-        """Bring in this desk's seats."""
+        """Add this desk's seats to the counter."""
         self._free.increment(SHARE)
 
     async def sell(self) -> bool:
-        """Whether the customer got a seat."""
+        """Try to sell a seat, and return whether the sale succeeded."""
         await trio.lowlevel.checkpoint()
         if self._free.value < 1:
             return False
@@ -38,17 +36,17 @@ class NaiveDesk:
 
 
 class CarefulDesk:
-    """Sells the seats that it has the rights to, and no others, whomever it reaches."""
+    """Sells only seats that it holds the rights to, so it never oversells during a partition."""
 
     def __init__(self, node: Node) -> None:
         self._free = node.bounded("free seats")
 
     def open(self) -> None:
-        """Bring in this desk's seats, and get the rights to them."""
+        """Add this desk's seats to the counter, which gives the desk the rights to them."""
         self._free.increment(SHARE)
 
     async def sell(self) -> bool:
-        """Whether the customer got a seat."""
+        """Try to sell a seat, and return whether the sale succeeded."""
         await trio.lowlevel.checkpoint()
         try:
             self._free.decrement()

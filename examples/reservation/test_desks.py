@@ -1,7 +1,7 @@
-"""The desks under a partition, in virtual time: pytest examples/reservation
+"""Tests the desks under a partition, in virtual time. Run with: pytest examples/reservation
 
-The fixture `simulated_cluster` comes with coterie. The same scenario runs over both kinds of desk,
-and the naive one has to fail in it. Other seeds are other losses: --sim-seed 0:100
+coterie provides the `simulated_cluster` fixture. The same scenario runs against both kinds of desk,
+and the naive desk is expected to fail. To try other patterns of packet loss, add --sim-seed 0:100.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from coterie.sim.app import SimulatedCluster
 from coterie.sim.plugin import SimulatedClusters
 
 CUSTOMERS = 10
-"""More at each desk than it has seats, fewer than there are in the hall."""
+"""Customers per desk: more than one desk's share of the seats, but fewer than the hall holds."""
 
 
 def rush(kind: type[NaiveDesk | CarefulDesk]) -> Callable[[SimulatedCluster], Awaitable[int]]:
-    """Customers at every desk, while n0 is cut off from the others; how many got a seat."""
+    """Build a scenario that sells at every desk while n0 is isolated and returns the seats sold."""
 
     async def scenario(cluster: SimulatedCluster) -> int:
         desks = [kind(cluster[name]) for name in cluster.names]
@@ -44,11 +44,11 @@ def rush(kind: type[NaiveDesk | CarefulDesk]) -> Callable[[SimulatedCluster], Aw
 
 
 def test_a_naive_desk_sells_seats_twice(simulated_cluster: SimulatedClusters) -> None:
-    """Each side of the partition sells the whole hall, and one more seat for each lost datagram."""
+    """Each side of the partition sells the whole hall, plus one seat per lost datagram."""
     with pytest.raises(AssertionError, match=r"sold 2[2-4] of 12 seats"):
         simulated_cluster(rush(NaiveDesk), faults=Faults(loss=0.05))
 
 
 def test_a_careful_desk_sells_every_seat_once(simulated_cluster: SimulatedClusters) -> None:
-    """Rights are divided, so no two desks can sell one seat; and none is left over."""
+    """The rights are divided among the desks, so no seat is sold twice or left unsold."""
     assert simulated_cluster(rush(CarefulDesk), faults=Faults(loss=0.05)).value == 12

@@ -1,4 +1,4 @@
-"""A node for the adapters, and the settings of a Django site."""
+"""Fixtures for the adapter tests: a shared node and a configured Django site."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def node():
 
 @pytest.fixture(scope="session")
 def site():
-    """A Django site; its settings are those of this process for good."""
+    """Configure the Django site. Django settings cannot be undone within a process."""
     from tests.adapters import site
 
     return site

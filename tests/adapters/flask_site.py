@@ -1,4 +1,4 @@
-"""A Flask site whose visitors have sessions, for gunicorn."""
+"""A Flask site with sessions, served by gunicorn in the tests."""
 
 from flask import Flask, session
 from flask_session import Session

@@ -1,4 +1,4 @@
-"""A Django site whose visitors have sessions, for tests in this process and for gunicorn."""
+"""A Django site with sessions, used both in-process and under gunicorn."""
 
 import django
 from django.conf import settings

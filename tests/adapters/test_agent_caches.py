@@ -1,4 +1,4 @@
-"""Caches in the agent of the machine: workers without a node, which trust nobody's pickles."""
+"""Caches stored in an agent: workers start no node and never unpickle untrusted data."""
 
 import datetime as dt
 import os
@@ -16,11 +16,11 @@ from coterie.adapters.cachelib import CoterieCache
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
 from tests.node.threaded.test_forks import in_child
 
-SECRET = "a text that all workers have"
+SECRET = "shared by all workers"
 
 
 class Attack:
-    """Makes a file when it is unpickled."""
+    """Creates a directory when it is unpickled."""
 
     def __init__(self, path):
         self.path = path
@@ -36,29 +36,29 @@ def cache(running):
         client.exchange(msgpack.packb(["clear", 1, 1]), "v1", "caches", "cachelib shared")
 
 
-def test_add_takes_the_place_of_what_a_former_secret_signed(cache, running):
-    former = CoterieCache("shared", agent=running.http, secret="former")
-    assert former.add("key", {1}, timeout=1000)
-    assert not former.add("key", {3})
+def test_add_replaces_value_signed_with_retired_secret(cache, running):
+    retired = CoterieCache("shared", agent=running.http, secret="former")
+    assert retired.add("key", {1}, timeout=1000)
+    assert not retired.add("key", {3})
     assert cache.add("key", {2})
     assert not cache.add("key", {3})
-    assert (cache.get("key"), former.get("key")) == ({2}, None)
+    assert (cache.get("key"), retired.get("key")) == ({2}, None)
 
 
-def test_what_others_write_is_absent_and_never_unpickled(cache, running, tmp_path):
+def test_unsigned_values_are_absent_and_never_unpickled(cache, running, tmp_path):
     cache.set("mine", {1, 2})
     with Client(running.http) as client:
 
         def write(key, value):
-            asked = msgpack.packb(["put", 10, 3, key, value, None])
-            client.exchange(asked, "v1", "caches", "cachelib shared")
+            payload = msgpack.packb(["put", 10, 3, key, value, None])
+            client.exchange(payload, "v1", "caches", "cachelib shared")
 
-        def held(key):
-            asked = msgpack.packb(["get", 10, 3, key])
-            return msgpack.unpackb(client.exchange(asked, "v1", "caches", "cachelib shared"))
+        def read(key):
+            payload = msgpack.packb(["get", 10, 3, key])
+            return msgpack.unpackb(client.exchange(payload, "v1", "caches", "cachelib shared"))
 
         attack = pickle.dumps(Attack(tmp_path / "made"))
-        for key, value in (("a", attack), ("b", bytes(16) + attack), ("c", held("mine"))):
+        for key, value in (("a", attack), ("b", bytes(16) + attack), ("c", read("mine"))):
             write(key, value)
         client.request("PUT", "v1", "maps", "agent cachelib shared", "d", body='"text"')
     other = CoterieCache("other", agent=running.http, secret="another")
@@ -77,15 +77,15 @@ print(sum(cache.add(f"job {n}", n) for n in range(100)), "trio" in sys.modules)
 """
 
 
-def test_of_the_workers_of_a_machine_one_succeeds_with_add_and_none_starts_a_node(cache, running):
+def test_concurrent_add_succeeds_once_and_workers_start_no_node(cache, running):
     line = [sys.executable, "-c", ADD, running.http, SECRET]
     workers = [subprocess.Popen(line, stdout=subprocess.PIPE, text=True) for _ in range(4)]
-    said = [worker.communicate(timeout=60)[0].split() for worker in workers]
-    assert sum(int(number) for number, _ in said) == 100
-    assert {loaded for _, loaded in said} == {"False"}
+    outputs = [worker.communicate(timeout=60)[0].split() for worker in workers]
+    assert sum(int(number) for number, _ in outputs) == 100
+    assert {loaded for _, loaded in outputs} == {"False"}
 
 
-def test_threads_and_forked_processes_have_connections_of_their_own(cache):
+def test_threads_and_forked_processes_use_separate_connections(cache):
     cache.set("n", 0)
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda _: cache.inc("n"), range(200)))
@@ -93,7 +93,7 @@ def test_threads_and_forked_processes_have_connections_of_their_own(cache):
     assert cache.inc("n") == 202
 
 
-def test_without_a_secret_it_holds_plain_data_and_names_what_is_none(running):
+def test_cache_without_secret_accepts_only_plain_data(running):
     cache = CoterieCache("plain", agent=running.http)
     day = dt.datetime(2026, 12, 24, 18, tzinfo=dt.UTC)
     value = {"a": (1, [2.5, None]), 3: {b"x", "y"}, "day": day, "set": frozenset([(1, 2)])}
@@ -105,7 +105,7 @@ def test_without_a_secret_it_holds_plain_data_and_names_what_is_none(running):
     assert cache.get("a") == value
 
 
-def test_flask_session_keeps_its_sessions_there(running):
+def test_flask_session_stores_sessions_in_agent(running):
     app = Flask(__name__)
     kept = CoterieCache("sessions", agent=running.http)
     app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=kept)
@@ -121,7 +121,7 @@ def test_flask_session_keeps_its_sessions_there(running):
     assert bob.get("/").json == {"visits": 1}
 
 
-def test_calls_raise_while_there_is_no_agent(tmp_path):
+def test_cache_raises_when_agent_is_unreachable(tmp_path):
     cache = CoterieCache("a", agent=f"unix:{tmp_path}/socket")
     for call in (lambda: cache.get("a"), lambda: cache.set("a", 1), lambda: cache.inc("a")):
         with pytest.raises(AgentUnreachableError):
@@ -131,10 +131,10 @@ def test_calls_raise_while_there_is_no_agent(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "asked", [b"", b"\xc1", ["get"], ["get", 1, 1], ["get", 1, 1, 5], ["__init__", 1, 1],
+    "payload", [b"", b"\xc1", ["get"], ["get", 1, 1], ["get", 1, 1, 5], ["__init__", 1, 1],
               ["put", 1, 1, "a", "text", None], ["get", -1, 1, "a"], ["get", True, 1, "a"], 5]
 )  # fmt: skip
-def test_what_asks_nothing_is_refused(running, asked):
-    data = asked if type(asked) is bytes else msgpack.packb(asked)
+def test_malformed_cache_request_is_rejected(running, payload):
+    data = payload if type(payload) is bytes else msgpack.packb(payload)
     with Client(running.http) as client, pytest.raises(AgentProblemError, match="no question"):
         client.exchange(data, "v1", "caches", "a")

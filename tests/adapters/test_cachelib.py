@@ -1,4 +1,4 @@
-"""The back end of cachelib does what its own ones do, and Flask-Session keeps sessions there."""
+"""The cachelib backend behaves like the built-in backends and works with Flask-Session."""
 
 from datetime import timedelta
 from functools import partial
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("node")
 
 @pytest.fixture(params=[CoterieCache, SimpleCache, "in the agent", "in the agent, signed"])
 def cache(request):
-    """Ours, and one of cachelib's own: all have to pass."""
+    """Yield each coterie backend and cachelib's own, which serves as the reference."""
     make = request.param
     if isinstance(make, str):
         agent = request.getfixturevalue("running").http
@@ -44,7 +44,7 @@ def test_values_are_set_added_and_deleted(cache):
     assert not cache.has("b")
 
 
-def test_several_at_once(cache):
+def test_bulk_operations(cache):
     mapping = {"a": 1, "b": "two", "c": None}
     assert cache.set_many(mapping, timeout=timedelta(minutes=1)) == ["a", "b", "c"]
     assert cache.get_many("a", "b", "absent") == [1, "two", None]
@@ -53,14 +53,14 @@ def test_several_at_once(cache):
     assert not cache.has("a")
 
 
-def test_numbers_begin_with_zero(cache):
+def test_counters_start_at_zero(cache):
     assert cache.inc("n") == 1
     assert cache.inc("n", 10) == 11
     assert cache.dec("n", 5) == cache.get("n") == 6
     assert cache.dec("m") == -1
 
 
-def test_threads_lose_no_addition(cache):
+def test_increments_from_threads_are_not_lost(cache):
     threads = [Thread(target=lambda: [cache.inc("n") for _ in range(50)]) for _ in range(4)]
     for thread in threads:
         thread.start()
@@ -69,7 +69,7 @@ def test_threads_lose_no_addition(cache):
     assert cache.get("n") == 200
 
 
-def test_times_and_names(node):
+def test_timeouts_names_and_threshold_are_honored(node):
     one, two = CoterieCache("one", default_timeout=0), CoterieCache("two", threshold=3)
     ends = node.map("cachelib one")
     one.set("ever", 1)
@@ -86,7 +86,7 @@ def test_times_and_names(node):
     assert [key for key in "abcd" if two.has(key)] == ["b", "c", "d"]
 
 
-def test_every_write_waits_for_the_other_processes(monkeypatch):
+def test_writes_wait_for_replication_only_when_configured(monkeypatch):
     passed = []
     monkeypatch.setattr("coterie.adapters.shared_values.pass_on", lambda: passed.append(1))
     for cache, each in ((CoterieCache("waits", wait=True), 1), (CoterieCache("does not"), 0)):
@@ -99,7 +99,7 @@ def test_every_write_waits_for_the_other_processes(monkeypatch):
             assert len(passed) == each
 
 
-def test_flask_session_keeps_its_sessions_there():
+def test_flask_session_stores_sessions_in_cache():
     app = Flask(__name__)
     app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=CoterieCache("sessions"))
     Session(app)
@@ -121,12 +121,13 @@ def test_flask_session_keeps_its_sessions_there():
     assert ann.get("/").json == {"visits": 1}
 
 
-def test_numbers_that_begin_at_two_processes_at_the_same_time_are_added_up(node, monkeypatch):
-    """Both see no number, and begin it; then each hears of the other's."""
+def test_counters_created_concurrently_are_summed(node, monkeypatch):
+    """Each process creates the counter before it receives the other's write."""
     with BlockingNode(config("other", join=[str(node.address)])) as other:
         node.sync(acks=2, timeout=20)
         ours, theirs = CoterieCache("begun"), CoterieCache("begun")
-        with other.batch():  # the other member hears of nothing before the end of the block
+        # The batch holds back replication until the end of the block.
+        with other.batch():
             assert ours.inc("visits", 3) == 3
             use(other)
             monkeypatch.setattr(replicated_cache._Process, "name", b"another.")

@@ -1,6 +1,6 @@
-"""The channel layer does what Django Channels expects of one, over several processes.
+"""The channel layer meets the Django Channels specification across processes.
 
-Each layer here has a node of its own, as those of several processes have.
+Each layer in these tests has its own node, as it would in a separate process.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ def nodes():
 
 @pytest.fixture
 def make(nodes, request):
-    """Makes layers that belong together, each at a node of its own, and runs a test with them."""
+    """Return a function that runs a test with connected layers, each on its own node."""
     from coterie.adapters.channels import CoterieChannelLayer
 
     def make(test, count=2, **settings):
@@ -53,22 +53,23 @@ def make(nodes, request):
     return make
 
 
-async def soon(condition):
-    """Return when this holds."""
+async def eventually(condition):
+    """Wait until `condition` is true."""
     async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110  # it may be of another thread
+        # Poll, because another thread may change the condition.
+        while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.002)
 
 
-def post(layer):
-    (only,) = layer._posts.values()
+def router(layer):
+    (only,) = layer._routers.values()
     return only
 
 
-# Channels of one process.
+# Process-specific channels.
 
 
-def test_a_message_reaches_the_process_that_has_the_channel(make):
+def test_message_reaches_process_that_owns_channel(make):
     async def test(a, b):
         there, here = await b.new_channel(), await a.new_channel("chat.room")
         assert here.startswith("chat.room.")
@@ -93,7 +94,7 @@ def test_a_message_reaches_the_process_that_has_the_channel(make):
     ],
     ids=len,
 )
-def test_what_has_a_megabyte_as_json_fits_and_much_more_is_refused(make, text):
+def test_megabyte_message_is_delivered_and_oversized_message_is_rejected(make, text):
     from channels.exceptions import MessageTooLarge
 
     async def test(a, b):
@@ -114,81 +115,83 @@ def test_what_has_a_megabyte_as_json_fits_and_much_more_is_refused(make, text):
     make(test)
 
 
-def test_long_messages_of_several_tasks_do_not_mix(make):
+def test_concurrent_chunked_messages_do_not_mix(make):
     async def test(a, b):
         channel = await b.new_channel()
         texts = [letter * 200_000 for letter in "abc"]
         await asyncio.gather(*(a.send(channel, {"text": text}) for text in texts))
         assert sorted([(await b.receive(channel))["text"] for _ in texts]) == texts
-        assert post(b)._assembly._bytes == 0
+        assert router(b)._reassembler._bytes == 0
 
     make(test)
 
 
-def test_parts_that_nothing_completes_are_dropped(monkeypatch):
+def test_incomplete_chunked_messages_are_evicted(monkeypatch):
     from coterie.adapters import long_messages
 
     def parts(letter):
-        return list(long_messages.broadcasts(["letter", letter * 200_000]))
+        return list(long_messages.split_message(["letter", letter * 200_000]))
 
-    assembly = long_messages.Assembly()
-    monkeypatch.setattr(long_messages, "BEGUN_BYTES_MAX", 300_000)
+    reassembler = long_messages.Reassembler()
+    monkeypatch.setattr(long_messages, "MAX_PENDING_BYTES", 300_000)
     first, *rest = parts(b"a")
-    for part in reversed(rest):  # in any order
-        assert assembly.add(*part[1:]) is None
+    # Chunks may arrive in any order.
+    for part in reversed(rest):
+        assert reassembler.add(*part[1:]) is None
     for part in parts(b"b")[:-1]:
-        assert assembly.add(*part[1:]) is None
-    assert assembly.add(*first[1:]) is None  # the others are gone
-    monkeypatch.setattr(long_messages, "BEGUN_SECONDS_MAX", 0)
-    assert assembly.add(*first[1:]) is None
-    assert assembly._bytes == 0
-    assert assembly.add(b"0", 0, 1, b"\x01") is None
+        assert reassembler.add(*part[1:]) is None
+    # The other chunks of the first message have been evicted.
+    assert reassembler.add(*first[1:]) is None
+    monkeypatch.setattr(long_messages, "REASSEMBLY_TIMEOUT_SECONDS", 0)
+    assert reassembler.add(*first[1:]) is None
+    assert reassembler._bytes == 0
+    assert reassembler.add(b"0", 0, 1, b"\x01") is None
 
 
-def test_messages_that_have_ended_are_dropped_although_nothing_receives(make):
+def test_expired_messages_are_dropped_without_a_receiver(make):
     async def test(a):
         for number in range(3):
             await a.send(f"left.{number}", {})
         sent = time.monotonic()
-        await soon(lambda: time.monotonic() > sent + 0.1)
+        await eventually(lambda: time.monotonic() > sent + 0.1)
         for _ in range(2):
             await a.send("another", {})
-        assert post(a)._boxes.channels() == ["another"]
+        assert router(a)._boxes.channels() == ["another"]
 
     make(test, 1, expiry=0.1)
 
 
-def test_a_task_of_another_event_loop_can_receive(make):
+def test_receive_works_from_another_event_loop(make):
     async def test(a):
         channel = await a.new_channel()
         waiting = asyncio.create_task(asyncio.to_thread(asyncio.run, a.receive(channel)))
-        await soon(lambda: post(a)._boxes.is_awaited(channel))
+        await eventually(lambda: router(a)._boxes.has_waiters(channel))
         await a.send(channel, {"type": "t"})
         assert await waiting == {"type": "t"}
 
     make(test, 1)
 
 
-def test_a_full_channel_refuses_messages_of_its_own_process_and_then_of_others(make):
+def test_full_channel_rejects_local_and_remote_senders(make):
     from channels.exceptions import ChannelFull
 
     async def test(a, b):
         channel = await b.new_channel()
         for number in range(4):
             await a.send(channel, {"number": number})
-        await soon(lambda: channel in post(a)._full)
+        await eventually(lambda: channel in router(a)._full)
         for layer in (a, b):
             with pytest.raises(ChannelFull):
                 await layer.send(channel, {})
         assert [(await b.receive(channel))["number"] for _ in range(3)] == [0, 1, 2]
-        await soon(lambda: channel not in post(a)._full)
+        await eventually(lambda: channel not in router(a)._full)
         await a.send(channel, {"number": 5})
         assert await b.receive(channel) == {"number": 5}
 
     make(test, capacity=3)
 
 
-def test_the_capacity_may_depend_on_the_name(make):
+def test_capacity_can_be_set_by_name_pattern(make):
     from channels.exceptions import ChannelFull
 
     async def test(a):
@@ -201,42 +204,44 @@ def test_the_capacity_may_depend_on_the_name(make):
     make(test, 1, channel_capacity={"one.*": 1})
 
 
-def test_messages_end(make):
+def test_expired_message_is_dropped_and_channel_leaves_its_groups(make):
     async def test(a, b):
         channel = await b.new_channel()
         await b.group_add("g", channel)
         await a.send(channel, {"type": "old"})
-        await soon(lambda: post(b)._boxes.holds(channel))
+        await eventually(lambda: router(b)._boxes.has_messages(channel))
         sent = time.monotonic()
-        await soon(lambda: time.monotonic() > sent + 0.3)
+        await eventually(lambda: time.monotonic() > sent + 0.3)
         receiving = asyncio.create_task(b.receive(channel))
-        await soon(lambda: post(b)._boxes.is_awaited(channel))
-        assert post(b)._groups == {}  # nothing had received from it
+        await eventually(lambda: router(b)._boxes.has_waiters(channel))
+        # The expired message removed the channel from its group.
+        assert router(b)._groups == {}
         await a.send(channel, {"type": "new"})
         assert await receiving == {"type": "new"}
 
     make(test, expiry=0.3)
 
 
-def test_a_task_that_gives_up_takes_no_message_with_it(make):
+def test_cancelled_receiver_does_not_consume_message(make):
     async def test(a):
         channel = await a.new_channel()
         first, second = (asyncio.create_task(a.receive(channel)) for _ in range(2))
-        boxes = post(a)._boxes._boxes
-        await soon(lambda: channel in boxes and len(boxes[channel].waiters) == 2)
+        boxes = router(a)._boxes._boxes
+        await eventually(lambda: channel in boxes and len(boxes[channel].waiters) == 2)
         await a.send(channel, {"type": "t"})
-        first.cancel()  # it was woken already
+        # The first task has already been woken.
+        first.cancel()
         assert await second == {"type": "t"}
-        assert post(a)._boxes.channels() == []
+        assert router(a)._boxes.channels() == []
 
     make(test, 1)
 
 
-# Other channels: queues for workers.
+# Work queues.
 
 
 @pytest.mark.parametrize("early", [True, False])
-def test_a_message_goes_to_one_receiver_wherever_it_is(make, early):
+def test_queue_delivers_each_message_to_one_receiver(make, early):
     async def test(a, b, c):
         got = []
 
@@ -248,18 +253,19 @@ def test_a_message_goes_to_one_receiver_wherever_it_is(make, early):
         for number in range(40):
             await a.send("jobs", {"number": number})
         tasks += [asyncio.create_task(work(layer)) for layer in (b, c) if not early]
-        await soon(lambda: len(got) >= 40)
+        await eventually(lambda: len(got) >= 40)
         assert sorted(got) == [*range(40)]
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
-        await a.send("jobs", {"number": 40})  # those that gave up take nothing
+        # Cancelled receivers must not consume messages.
+        await a.send("jobs", {"number": 40})
         assert await a.receive("jobs") == {"number": 40}
 
     make(test, 3)
 
 
-def test_messages_of_a_queue_come_in_order(make):
+def test_queue_delivers_messages_in_order(make):
     async def test(a, b):
         for number in range(10):
             await a.send("jobs", {"number": number})
@@ -270,16 +276,17 @@ def test_messages_of_a_queue_come_in_order(make):
     make(test)
 
 
-def test_a_receiver_asks_another_process_when_the_first_one_does_not_answer(make):
+def test_receiver_retries_another_process_when_first_is_unresponsive(make):
     async def test(a, b, c):
         await a.send("jobs", {"number": 0})
         assert await b.receive("jobs") == {"number": 0}
-        offers = post(b)._offers["jobs"]
-        await soon(lambda: not offers)
+        offers = router(b)._offers["jobs"]
+        await eventually(lambda: not offers)
         for number, layer in enumerate((c, a), 1):
             await layer.send("jobs", {"number": number})
-            await soon(lambda: len(offers) == number)  # noqa: B023
-        post(c)._listener._hear = lambda _: None  # as if it had ended
+            await eventually(lambda: len(offers) == number)  # noqa: B023
+        # Simulate a process that has exited.
+        router(c)._listener._on_event = lambda _: None
         assert await b.receive("jobs") == {"number": 2}
 
     make(test, 3)
@@ -288,14 +295,15 @@ def test_a_receiver_asks_another_process_when_the_first_one_does_not_answer(make
 # Groups.
 
 
-def test_a_group_reaches_its_channels_in_all_processes_once(make):
+def test_group_send_reaches_each_channel_once_across_processes(make):
     async def test(a, b, c):
         channels = [(layer, await layer.new_channel()) for layer in (a, b, b, c)]
         for layer, channel in channels:
             await layer.group_add("room", channel)
             await layer.group_add("room", channel)
         gone = channels.pop()
-        await a.group_discard("room", gone[1])  # also from another process
+        # A different process can discard the channel.
+        await a.group_discard("room", gone[1])
         for number in range(3):
             await a.group_send("room", {"number": number})
         await a.send(gone[1], {"number": "end"})
@@ -307,29 +315,29 @@ def test_a_group_reaches_its_channels_in_all_processes_once(make):
     make(test, 3)
 
 
-def test_a_channel_can_be_added_by_another_process(make):
+def test_group_add_works_from_another_process(make):
     async def test(a, b):
         channel = await b.new_channel()
         await a.group_add("room", channel)
         await a.group_send("room", {"type": "t"})
         assert await b.receive(channel) == {"type": "t"}
-        assert post(a)._groups == {}
+        assert router(a)._groups == {}
 
     make(test)
 
 
-def test_a_queue_can_be_in_a_group(make):
+def test_queue_can_join_a_group(make):
     async def test(a, b):
         await a.group_add("room", "jobs")
         await b.group_send("room", {"type": "t"})
         assert await b.receive("jobs") == {"type": "t"}
         await b.group_discard("room", "jobs")
-        await soon(lambda: post(a)._groups == {})
+        await eventually(lambda: router(a)._groups == {})
 
     make(test)
 
 
-def test_full_channels_of_a_group_are_passed_over(make, caplog):
+def test_group_send_skips_full_channels(make, caplog):
     async def test(a):
         full, other = await a.new_channel(), await a.new_channel()
         for channel in (full, other):
@@ -343,15 +351,15 @@ def test_full_channels_of_a_group_are_passed_over(make, caplog):
     assert caplog.text.count("a message was dropped") == 1
 
 
-def test_places_in_groups_end(make):
+def test_group_membership_expires(make):
     async def test(a):
         channel = await a.new_channel()
         await a.group_add("room", channel)
         added = time.monotonic()
-        await soon(lambda: time.monotonic() > added + 0.1)
+        await eventually(lambda: time.monotonic() > added + 0.1)
         await a.group_send("room", {})
-        assert post(a)._boxes.channels() == []
-        assert post(a)._groups == {}
+        assert router(a)._boxes.channels() == []
+        assert router(a)._groups == {}
 
     make(test, 1, group_expiry=0.1)
 
@@ -362,16 +370,16 @@ def test_flush_empties_all_processes(make):
         await b.group_add("room", channel)
         await b.send(channel, {})
         await a.flush()
-        await soon(lambda: post(b)._boxes.channels() == [])
-        assert post(b)._groups == {}
+        await eventually(lambda: router(b)._boxes.channels() == [])
+        assert router(b)._groups == {}
 
     make(test)
 
 
-# What is refused.
+# Invalid input.
 
 
-def test_names_and_messages_are_checked(make):
+def test_invalid_names_and_messages_are_rejected(make):
     async def test(a, b):
         for wrong in ("", "a b", "=+135!", "x" * 100, b"a", None):
             for call in (a.send(wrong, {}), a.receive(wrong), a.group_add("room", wrong)):
@@ -381,7 +389,7 @@ def test_names_and_messages_are_checked(make):
             for call in (a.group_send(wrong, {}), a.group_discard(wrong, "a")):
                 with pytest.raises(TypeError):
                     await call
-        with pytest.raises(TypeError, match="a message is a dict"):
+        with pytest.raises(TypeError, match="message must be a dict"):
             await a.send("a", ["type"])
         with pytest.raises(TypeError):
             await a.send("a", {"type": object()})
@@ -391,16 +399,16 @@ def test_names_and_messages_are_checked(make):
     make(test)
 
 
-NONSENSE = [
+MALFORMED_PAYLOADS = [
     None, [], ["x"], ["x", ""], ["x", "", "letter"], ["x", "", "letter", 1, 2, 3], "flush",
     ["x", "", "unknown", "a"], {"a": 1}, ["x", "", "part", b"1", 0, 1, b"\xc1"],
     ["x", "", "part", b"1", 0, 1, b"\x90"],
 ]  # fmt: skip
 
 
-def test_what_other_programs_broadcast_does_no_harm(make, nodes, request):
+def test_malformed_broadcasts_are_ignored(make, nodes, request):
     async def test(a, b):
-        for payload in NONSENSE:
+        for payload in MALFORMED_PAYLOADS:
             nodes[1].broadcast(f"channels {request.node.name}", payload)
         channel = await a.new_channel()
         await b.send(channel, {"type": "t"})
@@ -409,7 +417,7 @@ def test_what_other_programs_broadcast_does_no_harm(make, nodes, request):
     make(test)
 
 
-def test_layers_with_another_prefix_hear_nothing(make, nodes):
+def test_layers_with_different_prefixes_are_isolated(make, nodes):
     async def test(a):
         from coterie.adapters.channels import CoterieChannelLayer
 
@@ -423,12 +431,12 @@ def test_layers_with_another_prefix_hear_nothing(make, nodes):
     make(test, 1)
 
 
-# Servers that fork.
+# Forking servers.
 
 
 @pytest.fixture
 def forking(monkeypatch):
-    """A node whose forked processes become members, as those of a server with `--preload`."""
+    """Yield a node whose forked children rejoin, as in a server started with `--preload`."""
     application = f"test-{uuid4()}"
     node = BlockingNode(Config.local(application), after_fork="rejoin")
     monkeypatch.setattr(_Shared, "node", node)
@@ -438,7 +446,7 @@ def forking(monkeypatch):
     clean_up(application)
 
 
-def test_a_forked_process_has_channels_and_groups_of_its_own(forking):
+def test_forked_process_has_its_own_channels_and_groups(forking):
     from coterie.adapters.channels import CoterieChannelLayer
 
     layer = CoterieChannelLayer()
@@ -451,8 +459,8 @@ def test_a_forked_process_has_channels_and_groups_of_its_own(forking):
             channel = asyncio.run(layer.new_channel())
             asyncio.run(layer.group_add("room", channel))
             os.write(writing, channel.encode())
-            said = [asyncio.run(asyncio.wait_for(layer.receive(channel), 20)) for _ in range(2)]
-            asyncio.run(layer.send(ours, {"heard": said}))
+            received = [asyncio.run(asyncio.wait_for(layer.receive(channel), 20)) for _ in range(2)]
+            asyncio.run(layer.send(ours, {"heard": received}))
             shared_node().close()
             os._exit(0)
         os._exit(1)

@@ -1,4 +1,4 @@
-"""The cache back end of Django does what Django expects of its own ones."""
+"""The Django cache backend behaves like Django's built-in backends."""
 
 import asyncio
 import time
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("node", "site")
 
 @pytest.fixture
 def make(node, site):
-    """Makes a cache with some settings, as `CACHES` has them."""
+    """Return a factory that builds a cache from `CACHES`-style settings."""
 
     def make(location="", **settings):
         from coterie.adapters.django import CoterieCache
@@ -39,7 +39,7 @@ def here(make):
 
 @pytest.fixture(params=["here", "in the agent"])
 def cache(request, make):
-    """In this process, or in the agent of the machine: both do the same."""
+    """Yield an in-process cache and an agent cache, which must behave identically."""
     if request.param == "here":
         yield make()
     else:
@@ -50,7 +50,7 @@ def cache(request, make):
 
 @pytest.fixture
 def clock(node, monkeypatch):
-    """The node's wall clock, as a list with the seconds that it is ahead."""
+    """Return a one-element list that holds the offset of the node's wall clock in seconds."""
     ahead, wall = [0.0], time.time_ns
     peer = node._node._peer
     monkeypatch.setattr(
@@ -59,7 +59,7 @@ def clock(node, monkeypatch):
     return ahead
 
 
-def test_the_default_cache_of_a_site_is_this_one(here):
+def test_site_uses_backend_as_default_cache(here):
     from django.core.cache import cache as default
     from django.core.cache import caches
 
@@ -68,7 +68,7 @@ def test_the_default_cache_of_a_site_is_this_one(here):
     assert here.get("a") == 1
 
 
-def test_objects_come_back_as_equal_ones_and_not_as_the_same(cache):
+def test_get_returns_equal_copies(cache):
     stuff = {
         "text": "text", "list": [1, 2, {"a": (3, 4)}], "date": date(2030, 1, 1), "none": None,
         "true": True, "float": 0.5, "big": 2**100, "bytes": b"\x80 not text", "é": "ünicode",
@@ -84,7 +84,7 @@ def test_objects_come_back_as_equal_ones_and_not_as_the_same(cache):
     assert "list" not in cache
 
 
-def test_absent_and_none_are_told_apart(cache):
+def test_missing_key_is_distinct_from_none(cache):
     assert cache.get("a") is None
     assert cache.get("a", "bang!") == "bang!"
     cache.set("a", None)
@@ -94,7 +94,7 @@ def test_absent_and_none_are_told_apart(cache):
     assert cache.get_or_set("b", lambda: 7) == 7
 
 
-def test_what_changes_a_value_says_whether_there_was_one(cache):
+def test_add_touch_and_delete_report_whether_key_existed(cache):
     assert cache.add("a", 1) is True
     assert cache.add("a", 2) is False
     assert cache.get("a") == 1
@@ -104,7 +104,7 @@ def test_what_changes_a_value_says_whether_there_was_one(cache):
     assert cache.delete("a") is False
 
 
-def test_numbers_are_added_to(cache):
+def test_incr_and_decr_update_numbers(cache):
     cache.set("a", 40)
     assert cache.incr("a") == 41
     assert cache.incr("a", 10) == 51
@@ -119,7 +119,7 @@ def test_numbers_are_added_to(cache):
             change("absent")
 
 
-def test_with_wait_every_write_is_at_the_other_process_when_it_returns(node, make, monkeypatch):
+def test_wait_option_replicates_writes_before_returning(node, make, monkeypatch):
     with BlockingNode(config("b", join=[str(node.address)])) as other:
         until(lambda: node.converged() and other.converged() and len(other.members()) == 2)
         cache = make(OPTIONS={"WAIT": True})
@@ -147,7 +147,7 @@ def test_with_wait_every_write_is_at_the_other_process_when_it_returns(node, mak
             assert elsewhere("b") is None
 
 
-def test_values_end_when_they_should(here, clock):
+def test_values_expire_after_their_timeout(here, clock):
     here.set("short", 1, 10)
     here.set("ever", 2, None)
     here.set("default", 3)
@@ -174,7 +174,7 @@ def test_values_end_when_they_should(here, clock):
     assert here.get("a") == 1
 
 
-def test_versions_prefixes_and_locations_are_apart(make):
+def test_versions_prefixes_and_locations_are_isolated(make):
     one, two, other = make(), make(VERSION=2), make(KEY_PREFIX="other")
     one.set("a", 1)
     two.set("a", 2)
@@ -191,11 +191,12 @@ def test_versions_prefixes_and_locations_are_apart(make):
     make("elsewhere").clear()
 
 
-def test_the_oldest_values_make_room(make):
+def test_full_cache_evicts_oldest_values(make):
     cache = make("small", OPTIONS={"MAX_ENTRIES": 30, "CULL_FREQUENCY": 3})
     for number in range(30):
         cache.set(f"key{number}", number)
-    cache.set("key0", "new")  # takes no place
+    # Overwriting a key does not evict anything.
+    cache.set("key0", "new")
     assert all(f"key{number}" in cache for number in range(30))
     cache.set("one-more", 1)
     left = [number for number in range(30) if f"key{number}" in cache]
@@ -206,7 +207,7 @@ def test_the_oldest_values_make_room(make):
     cache.clear()
 
 
-def test_keys_that_memcached_refuses_are_warned_of_and_work(cache):
+def test_keys_invalid_for_memcached_warn_but_work(cache):
     for key in ("with space", "x" * 251):
         with pytest.warns(RuntimeWarning, match="memcached"):
             cache.set(key, 1)
@@ -214,20 +215,20 @@ def test_keys_that_memcached_refuses_are_warned_of_and_work(cache):
             assert cache.get(key) == 1
 
 
-def test_what_cannot_be_pickled_changes_nothing(cache):
+def test_unpicklable_value_leaves_cache_unchanged(cache):
     cache.set("a", 1)
     with pytest.raises(Exception, match="pickle"):
         cache.set("a", lambda: 1)
     assert cache.get("a") == 1
 
 
-def test_what_others_write_is_never_unpickled(here, node):
-    """The HTTP API writes plain data, and no bytes."""
+def test_strings_written_by_clients_are_never_unpickled(here, node):
+    """The HTTP API can write strings, but not bytes."""
     node.map("django cache")[":1:a"] = "cos\nsystem\n(S'false'\ntR."
     assert here.get("a") == "cos\nsystem\n(S'false'\ntR."
 
 
-def test_the_calls_for_asyncio_do_the_same(cache):
+def test_async_methods_match_sync_methods(cache):
     async def main():
         await cache.aset("a", 1)
         assert await cache.aincr("a") == 2
@@ -238,7 +239,7 @@ def test_the_calls_for_asyncio_do_the_same(cache):
     asyncio.run(main())
 
 
-def test_no_addition_is_lost_by_threads(cache):
+def test_increments_from_threads_are_not_lost(cache):
     cache.set("hits", 0)
     threads = [Thread(target=lambda: [cache.incr("hits") for _ in range(50)]) for _ in range(4)]
     for thread in threads:
@@ -248,7 +249,7 @@ def test_no_addition_is_lost_by_threads(cache):
     assert cache.get("hits") == 200
 
 
-def test_no_addition_is_lost_by_members_that_add_at_the_same_time(node, monkeypatch):
+def test_concurrent_increments_from_members_are_not_lost(node, monkeypatch):
     with BlockingNode(config("b", join=[str(node.address)])) as other:
         until(lambda: node.converged() and other.converged())
         mine, theirs = (SharedValues("cachelib counts") for _ in range(2))

@@ -1,4 +1,4 @@
-"""The session engine of Django does what Django expects of its own ones."""
+"""The Django session engine behaves like Django's built-in engines."""
 
 import asyncio
 from datetime import timedelta
@@ -31,7 +31,7 @@ def test_data_is_saved_and_loaded(store):
     assert len(store(session.session_key)["cart"]) == 4
 
 
-def test_a_key_is_new_and_an_unknown_one_is_not_taken(store):
+def test_unknown_session_key_is_replaced_and_existing_key_is_not_reused(store):
     session = store("made-up-by-a-visitor")
     assert not session.exists("made-up-by-a-visitor")
     assert not session.exists(None)
@@ -47,7 +47,7 @@ def test_a_key_is_new_and_an_unknown_one_is_not_taken(store):
     assert store(session.session_key)["a"] == 1
 
 
-def test_a_deleted_session_is_not_saved_any_more(store):
+def test_deleted_session_cannot_be_saved(store):
     from django.contrib.sessions.backends.base import UpdateError
 
     session = store()
@@ -63,7 +63,7 @@ def test_a_deleted_session_is_not_saved_any_more(store):
     assert store(other.session_key).load() == {}
 
 
-def test_a_new_login_keeps_the_data_under_another_key(store):
+def test_cycle_key_keeps_data_under_new_key(store):
     session = store()
     session["a"] = 1
     session.save()
@@ -74,7 +74,7 @@ def test_a_new_login_keeps_the_data_under_another_key(store):
     assert not session.exists(before)
 
 
-def test_sessions_end_by_themselves(store, node):
+def test_sessions_expire_automatically(store, node):
     session = store()
     session["a"] = 1
     session.set_expiry(3600)
@@ -87,8 +87,8 @@ def test_sessions_end_by_themselves(store, node):
     store.clear_expired()
 
 
-def test_a_logout_on_one_side_of_a_partition_is_final(store, node, monkeypatch):
-    """The other side goes on with the session, and saves it later."""
+def test_logout_during_partition_is_final(store, node, monkeypatch):
+    """The other side keeps using the session and saves it after the logout."""
     from coterie.adapters import django_sessions
 
     with BlockingNode(config("b", join=[str(node.address)], fault_injection=True)) as other:
@@ -111,7 +111,7 @@ def test_a_logout_on_one_side_of_a_partition_is_final(store, node, monkeypatch):
         assert not session.exists(session.session_key)
 
 
-def test_the_calls_for_asyncio_do_the_same(store):
+def test_async_methods_match_sync_methods(store):
     async def main():
         session = store()
         await session.aset("a", 1)
@@ -125,7 +125,7 @@ def test_the_calls_for_asyncio_do_the_same(store):
     asyncio.run(main())
 
 
-def test_visitors_of_a_site_have_sessions(store):
+def test_site_keeps_separate_session_per_client(store):
     from django.test import Client
 
     ann, bob = Client(), Client()

@@ -1,4 +1,4 @@
-"""Four workers of a web server share two limits, and are hammered while some are killed."""
+"""Four web server workers share two rate limits under load while workers are being killed."""
 
 import json
 import os
@@ -21,7 +21,7 @@ from tests.node.waiting import until
 from tests.node.workers import clean_up
 
 RATE, DAILY = 40, 300
-"""Those of the two limits in `workers_app.py`."""
+"""The rates of the two limits in `workers_app.py`."""
 
 
 @pytest.fixture
@@ -48,14 +48,15 @@ def server(tmp_path, port):
     clean_up(application)
 
 
-def ask(port, said):
-    """Note what a worker says, and return whether the exact limit admits; False when the worker was
-    killed meanwhile.
+def send_request(port, responses):
+    """Send a request, record the response, and return whether the exact limit admitted it.
+
+    Returns False if the worker was killed during the request.
     """
     try:
-        with urlopen(f"http://127.0.0.1:{port}/", timeout=60) as answer:
-            said.append(json.load(answer))
-            return said[-1]["exact"]
+        with urlopen(f"http://127.0.0.1:{port}/", timeout=60) as response:
+            responses.append(json.load(response))
+            return responses[-1]["exact"]
     except (OSError, HTTPException):
         return False
 
@@ -63,27 +64,30 @@ def ask(port, said):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.long
-def test_killed_workers_let_nothing_through(server, port):
-    said = []
-    until(lambda: ask(port, said), 120)
+def test_limits_hold_while_workers_are_killed(server, port):
+    responses = []
+    until(lambda: send_request(port, responses), 120)
     until(lambda: len(children(server)) == 4)
     end = time.monotonic() + 13
 
     def hammer():
         while time.monotonic() < end:
-            ask(port, said)
-            time.sleep(0.05)  # 100 requests a second are five times what the limit admits
+            send_request(port, responses)
+            # About 100 requests per second in total, which is five times the limit.
+            time.sleep(0.05)
 
     with ThreadPoolExecutor(6) as pool:
         hammering = [pool.submit(hammer) for _ in range(6)]
         while time.monotonic() < end:
             os.kill(random.choice(children(server)), signal.SIGKILL)
-            time.sleep(4)  # a new worker has its part of the exact limit some seconds later
+            # A replacement worker needs a few seconds to acquire its quota.
+            time.sleep(4)
         for each in hammering:
             each.result()
-    admitted = Counter(answer["window"] for answer in said if answer["exact"])
+    admitted = Counter(response["window"] for response in responses if response["exact"])
     del admitted[None]
     assert max(admitted.values()) <= RATE
-    assert sum(admitted.values()) > 3 * RATE  # the others go on
-    near = sum(answer["near"] for answer in said)
+    # The surviving workers keep admitting requests.
+    assert sum(admitted.values()) > 3 * RATE
+    near = sum(response["near"] for response in responses)
     assert DAILY * 0.8 < near < DAILY * 1.5

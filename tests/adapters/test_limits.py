@@ -1,4 +1,6 @@
-"""The storage of `limits` does what its own ones do, alone and under Flask-Limiter and slowapi."""
+"""The `limits` storage behaves like the built-in storage, and works in Flask-Limiter and
+slowapi.
+"""
 
 import time
 
@@ -39,7 +41,7 @@ TEN = RateLimitItemPerDay(10)
 
 @pytest.fixture(params=[STORAGE, "memory://"])
 def storage(request):
-    """Ours, and the one of `limits` itself: both have to pass."""
+    """Yield coterie's storage and the in-memory storage of `limits`, which is the reference."""
     made = storage_from_string(request.param)
     yield made
     made.reset()
@@ -50,7 +52,7 @@ def limiter(request, storage):
     return request.param(storage)
 
 
-def test_a_limit_is_reached_and_begins_anew_when_it_is_cleared(limiter):
+def test_limit_is_enforced_until_cleared(limiter):
     assert [limiter.hit(TWO, "ann") for _ in range(2)] == [True, True]
     assert not limiter.test(TWO, "ann")
     assert not limiter.hit(TWO, "ann")
@@ -61,7 +63,7 @@ def test_a_limit_is_reached_and_begins_anew_when_it_is_cleared(limiter):
     assert limiter.hit(TWO, "ann")
 
 
-def test_a_hit_can_cost_more(limiter):
+def test_hit_can_cost_more_than_one(limiter):
     assert not limiter.hit(TEN, "one", cost=11)
     assert limiter.hit(TEN, "two", cost=5)
     stats = limiter.get_window_stats(TEN, "two")
@@ -70,7 +72,7 @@ def test_a_hit_can_cost_more(limiter):
     assert not limiter.hit(TEN, "two", cost=6)
 
 
-def test_a_hit_can_cost_nothing(limiter):
+def test_zero_cost_hit_consumes_no_quota(limiter):
     assert [limiter.hit(TWO, "ann", cost=cost) for cost in (0, 0, 0, 1, 0, 1, 1, 0)] == [
         True, True, True, True, True, True, False, limiter.test(TWO, "ann", cost=0),
     ]  # fmt: skip
@@ -79,7 +81,7 @@ def test_a_hit_can_cost_nothing(limiter):
 
 
 @pytest.mark.parametrize("key", ["x" * 5000, "é" * 10**5, "\ud800", "a/b c\0"], ids=len)
-def test_keys_are_what_clients_send(limiter, key):
+def test_long_and_unusual_keys_are_accepted(limiter, key):
     assert [limiter.hit(TWO, key) for _ in range(3)] == [True, True, False]
     assert limiter.hit(TWO, f"{key}, another")
     assert limiter.get_window_stats(TWO, key).remaining == 0
@@ -88,20 +90,20 @@ def test_keys_are_what_clients_send(limiter, key):
 
 
 @pytest.mark.parametrize("years", [1, 2, 1000])
-def test_windows_may_be_long_and_rates_great(limiter, years):
+def test_long_windows_and_large_rates_are_accepted(limiter, years):
     item = RateLimitItemPerYear(2, years)
     assert [limiter.hit(item, "ann") for _ in range(3)] == [True, True, False]
     assert limiter.get_window_stats(item, "ann").remaining == 0
     assert limiter.hit(RateLimitItemPerYear(10**15, years), "ann")
 
 
-def test_a_limit_begins_anew_with_its_window(storage):
+def test_limit_resets_in_next_window(storage):
     limiter, item = FixedWindowRateLimiter(storage), RateLimitItemPerSecond(1)
     until(lambda: limiter.hit(item), 5)
     until(lambda: limiter.hit(item), 5)
 
 
-def test_counts_of_a_storage(storage):
+def test_storage_increments_clears_and_resets_counts(storage):
     key = TWO.key_for("ann")
     assert storage.check()
     assert storage.get(key) == storage.get("unknown") == 0
@@ -116,7 +118,7 @@ def test_counts_of_a_storage(storage):
     assert storage.get(key) == 0
 
 
-def test_the_last_window_counts_in_part(node, monkeypatch):
+def test_sliding_window_weights_previous_window(node, monkeypatch):
     storage = storage_from_string(STORAGE)
     limiter, item = SlidingWindowCounterRateLimiter(storage), RateLimitItemPerHour(10)
     counts, hour = node._node._peer.counts, 3600 * 10**9
@@ -125,12 +127,13 @@ def test_the_last_window_counts_in_part(node, monkeypatch):
     monkeypatch.setattr(node._node._peer.store.clock, "_now", lambda: wall)
     monkeypatch.setattr(time, "time", lambda: wall / 10**9)
     assert [limiter.hit(item) for _ in range(11)] == [True] * 10 + [False]
-    wall += hour * 3 // 2  # half of the next window is over, so half of the hits count
+    # Advance to the middle of the next window, where half of the previous hits count.
+    wall += hour * 3 // 2
     assert [limiter.hit(item) for _ in range(6)] == [True] * 5 + [False]
     assert limiter.get_window_stats(item).remaining == 0
 
 
-def test_all_workers_count_together_and_reset_together(node):
+def test_workers_share_counts_and_resets(node):
     with BlockingNode(config("b", join=[str(node.address)])) as other:
         mine = FixedWindowRateLimiter(storage_from_string(STORAGE))
         assert mine.hit(TWO, "ann")
@@ -144,28 +147,29 @@ def test_all_workers_count_together_and_reset_together(node):
         until(lambda: mine.get_window_stats(TWO, "ann").remaining == 2)
 
 
-def test_what_cannot_be_right_is_refused(node):
+def test_unsupported_configurations_and_operations_raise(node):
     storage = storage_from_string(STORAGE)
     with pytest.raises(NotImplementedError):
         MovingWindowRateLimiter(storage)
     with pytest.raises(ConfigurationError, match="needs the names of all members"):
         storage_from_string(EXACT)
-    _Shared.node = None  # a program may call `use` later
+    # An application may call `use` after creating the storage.
+    _Shared.node = None
     exact = FixedWindowRateLimiter(storage_from_string(EXACT))
     use(node)
     with pytest.raises(ValueError, match="needs the names of all members"):
         exact.hit(TWO)
-    with pytest.raises(ValueError, match="is of none"):
+    with pytest.raises(ValueError, match="needs the key of a `limits` item"):
         exact.storage.incr("a key of its own", 60)
     for call in (exact.storage.reset, lambda: exact.clear(TWO)):
-        with pytest.raises(NotImplementedError, match="not reset before"):
+        with pytest.raises(NotImplementedError, match="cannot reset an exact limit"):
             call()
     try:
         use(AsyncioNode(config("b")))
         _Shared.ready = _Shared.node
-        with pytest.raises(NodeError, match="an AsyncioNode does not"):
+        with pytest.raises(NodeError, match="cannot use an AsyncioNode"):
             exact.hit(TWO)
-        with pytest.raises(ConfigurationError, match="an AsyncioNode does not"):
+        with pytest.raises(ConfigurationError, match="cannot use an AsyncioNode"):
             storage_from_string(EXACT)
         wrapped = CoterieStorage(wrap_exceptions=True)
         with pytest.raises(StorageError):
@@ -175,19 +179,19 @@ def test_what_cannot_be_right_is_refused(node):
 
 
 @pytest.mark.parametrize("uri", ["coterie://shop", "coterie+exact://localhost:7847"])
-def test_an_address_in_the_uri_is_refused(uri):
-    with pytest.raises(ConfigurationError, match="in the workers themselves; try: coterie"):
+def test_storage_uri_with_address_is_rejected(uri):
+    with pytest.raises(ConfigurationError, match=r"takes no address, got '.+'; try: use coterie"):
         storage_from_string(uri)
 
 
-def test_keys_say_what_their_limit_is():
+def test_limit_of_parses_rate_and_window_from_key():
     assert limit_of(RateLimitItemPerSecond(5, 3).key_for("a/b", 7)) == (5, 3)
     assert limit_of(TWO.key_for()) == (2, 86400)
     for key in ("", "a/b/c/day", "a/1/c/day", "LIMITER/1/1/week"):
         assert limit_of(key) is None
 
 
-def test_an_exact_limit(node):
+def test_exact_storage_enforces_limit(node):
     with BlockingNode(config("only", expected=["only"])) as alone:
         try:
             use(alone)
@@ -217,9 +221,9 @@ def test_flask_limiter_limits_a_view():
         return "welcome"
 
     visitor = app.test_client()
-    answers = [visitor.get("/") for _ in range(3)]
-    assert [answer.status_code for answer in answers] == [200, 200, 429]
-    assert [answer.headers["X-RateLimit-Remaining"] for answer in answers] == ["1", "0", "0"]
+    responses = [visitor.get("/") for _ in range(3)]
+    assert [response.status_code for response in responses] == [200, 200, 429]
+    assert [response.headers["X-RateLimit-Remaining"] for response in responses] == ["1", "0", "0"]
     limiter.reset()
     assert visitor.get("/").status_code == 200
 
@@ -238,7 +242,7 @@ async def test_slowapi_limits_a_route():
 
 
 async def get(app, path):
-    """The status of an answer."""
+    """Send a GET request to an ASGI application and return the response status."""
     sent = []
     scope = {
         "type": "http", "method": "GET", "path": path, "raw_path": path.encode(), "headers": [],

@@ -1,4 +1,4 @@
-"""No interface of an agent can write what a cache of the web workers unpickles."""
+"""No agent API can write data that a worker's cache would unpickle."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from tests.node.waiting import until
 NAMES = ["cachelib", "cachelib sessions", "django cache", "django cache a b"]
 
 
-class Run:
-    """Makes a folder when it is unpickled."""
+class Payload:
+    """Creates a directory when it is unpickled."""
 
     def __init__(self, path):
         self.path = path
@@ -38,18 +38,18 @@ class Run:
 
 
 @pytest.fixture
-def made(tmp_path):
-    """The folder that must not be there."""
+def marker(tmp_path):
+    """Return the directory that the payload would create."""
     return tmp_path / "made"
 
 
 @pytest.fixture
-def attack(made):
-    return pickle.dumps(Run(made))
+def attack(marker):
+    return pickle.dumps(Payload(marker))
 
 
 def read_all(node):
-    """Read each value as the back ends do, and return how many there are."""
+    """Read every cached value the way the backends do, and return the number of values."""
     read = 0
     for name in NAMES:
         values = SharedValues(name)
@@ -64,19 +64,19 @@ def settings(node):
     return {"secret": "between us", "profile": "local", "join": [str(node.address)]}
 
 
-def test_what_a_member_writes_is_unpickled(node, made, attack):
-    """So the other tests would notice if it came to that."""
+def test_pickle_written_by_member_is_unpickled(node, marker, attack):
+    """This control shows that the other tests would detect an unpickled payload."""
     node.map("cachelib")["x"] = attack
     assert read_all(node) == 1
-    assert made.exists()
+    assert marker.exists()
 
 
-async def test_http_writes_no_bytes(node, made, attack):
+async def test_http_cannot_write_bytes(node, marker, attack):
     encoded = {"base64": b64encode(attack).decode()}
     bodies = [json.dumps(value) for value in (attack.decode("latin-1"), encoded)]
 
-    def check(place):
-        agent = SimpleNamespace(http=f"http://{place}")
+    def check(address):
+        agent = SimpleNamespace(http=f"http://{address}")
         for name in NAMES:
             path = f"/v1/maps/{name.replace(' ', '%20')}"
             for number, body in enumerate(bodies):
@@ -87,14 +87,14 @@ async def test_http_writes_no_bytes(node, made, attack):
             until(lambda name=name: len(node.map(name)) == 4)
         assert read_all(node) == 4 * len(NAMES)
 
-    async with served(**settings(node)) as place:
-        await trio.to_thread.run_sync(check, place)
-    assert not made.exists()
+    async with served(**settings(node)) as address:
+        await trio.to_thread.run_sync(check, address)
+    assert not marker.exists()
 
 
-async def test_grpc_is_refused_to_write_bytes(node, made, attack):
-    def check(place):
-        with grpc.insecure_channel(place) as channel:
+async def test_grpc_rejects_bytes_for_cache_maps(node, marker, attack):
+    def check(address):
+        with grpc.insecure_channel(address) as channel:
             agent = Agent(channel)
             for name in NAMES:
                 for more in {}, {"ttl_seconds": 60}:
@@ -109,12 +109,12 @@ async def test_grpc_is_refused_to_write_bytes(node, made, attack):
             assert named.value.map_value.entries["x"].bytes_value == attack
         assert read_all(node) == len(NAMES)
 
-    async with served(**settings(node)) as place:
-        await trio.to_thread.run_sync(check, place)
-    assert not made.exists()
+    async with served(**settings(node)) as address:
+        await trio.to_thread.run_sync(check, address)
+    assert not marker.exists()
 
 
-async def test_consuls_interface_writes_to_no_such_map(node, made, attack):
+async def test_consul_api_cannot_write_to_cache_maps(node, marker, attack):
     async with doors(name="consul", **settings(node)) as found:
         for name in NAMES:
             path = f"kv/{name.replace(' ', '%20')}/x"
@@ -122,10 +122,10 @@ async def test_consuls_interface_writes_to_no_such_map(node, made, attack):
             assert (await found.ask("GET", f"{path}?raw")).body == attack
         await found.node.sync(acks="all", timeout=20)
         assert await trio.to_thread.run_sync(read_all, node) == 0
-    assert not made.exists()
+    assert not marker.exists()
 
 
-async def test_a_restore_leaves_out_what_others_may_have_made(node, made, attack, tmp_path):
+async def test_restore_skips_pickles_from_another_cluster(node, marker, attack, tmp_path):
     with BlockingNode(config("elsewhere", secret="other")) as elsewhere:
         for name in NAMES:
             elsewhere.map(name).put("x", attack, ttl=60)
@@ -133,9 +133,15 @@ async def test_a_restore_leaves_out_what_others_may_have_made(node, made, attack
             elsewhere.map(name)["text"] = "kept"
         elsewhere.backup(tmp_path / "backup")
 
-    async with served(**settings(node)) as place:
+    async with served(**settings(node)) as address:
         for options in [], ["--undelete"], ["--take-rights", "--undelete"]:
-            command = ["restore", str(tmp_path / "backup"), "--agent", f"http://{place}", *options]
+            command = [
+                "restore",
+                str(tmp_path / "backup"),
+                "--agent",
+                f"http://{address}",
+                *options,
+            ]
             done = await trio.run_process(
                 [sys.executable, "-m", "coterie.node.command", *command], capture_stdout=True
             )
@@ -144,22 +150,23 @@ async def test_a_restore_leaves_out_what_others_may_have_made(node, made, attack
         for name in NAMES:
             await trio.to_thread.run_sync(until, lambda name=name: "text" in node.map(name))
         assert await trio.to_thread.run_sync(read_all, node) == len(NAMES)
-    assert not made.exists()
+    assert not marker.exists()
 
 
-async def test_sessions_come_back_from_a_backup_of_their_own_cluster(node, tmp_path):
+async def test_restore_keeps_sessions_from_same_cluster(node, tmp_path):
     cache = CoterieCache("sessions")
     cache.set("ann", {"visits": 3})
     await trio.to_thread.run_sync(node.backup, tmp_path / "backup")
     cache.delete("ann")
     body = (tmp_path / "backup").read_bytes()
 
-    def restore(place):
-        agent = SimpleNamespace(http=f"http://{place}")
-        until(lambda: ask(agent, "GET", "/readyz")[0] == 200)  # it has heard of the deletion
+    def restore(address):
+        agent = SimpleNamespace(http=f"http://{address}")
+        # Once the agent is ready, it has received the deletion.
+        until(lambda: ask(agent, "GET", "/readyz")[0] == 200)
         status, _, answer = ask(agent, "POST", "/v1/restore?undelete=true", body)
         assert (status, "left_out" in answer) == (200, False)
         until(lambda: cache.get("ann") == {"visits": 3})
 
-    async with served(**settings(node)) as place:
-        await trio.to_thread.run_sync(restore, place)
+    async with served(**settings(node)) as address:
+        await trio.to_thread.run_sync(restore, address)

@@ -1,4 +1,4 @@
-"""The programs of the recipes work with several workers of uvicorn, which leave when it ends."""
+"""The programs in the manual run under several uvicorn workers, which leave on shutdown."""
 
 import os
 import re
@@ -17,7 +17,7 @@ from tests.adapters.test_workers import Visitor
 from tests.node.waiting import until
 from tests.node.workers import clean_up
 
-RECIPES = Path(__file__).parent.parent.parent / "docs" / "recipes"
+RECIPES = Path(__file__).parent.parent.parent / "docs" / "how-to"
 WORKERS = 2
 
 
@@ -30,14 +30,14 @@ def unused_port():
 
 @pytest.fixture
 def serve(tmp_path, unused_port):
-    """Serves the program of a page that has these words, and returns when all workers run."""
+    """Return a context manager that serves the program containing `snippet` from a manual page."""
     application = f"test-{uuid4()}"
 
     @contextmanager
-    def serve(page, words):
+    def serve(page, snippet):
         text = (RECIPES / page).read_text("utf-8")
         programs = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-        (program,) = [each for each in programs if words in each]
+        (program,) = [each for each in programs if snippet in each]
         (tmp_path / "recipe.py").write_text(program.replace('"shop"', f'"{application}"'), "utf-8")
         command = [
             sys.executable, "-m", "uvicorn", f"--workers={WORKERS}", f"--port={unused_port}",
@@ -53,7 +53,7 @@ def serve(tmp_path, unused_port):
                 stderr=subprocess.DEVNULL,
             ) as server:  # fmt: skip
                 until(lambda: states() == ["alive"] * WORKERS)
-                until(lambda: answers(unused_port))
+                until(lambda: is_serving(unused_port))
                 try:
                     yield unused_port
                 finally:
@@ -64,12 +64,12 @@ def serve(tmp_path, unused_port):
     clean_up(application)
 
 
-def answers(port):
+def is_serving(port):
     with suppress(URLError):
         return Visitor(port).get("openapi.json")
 
 
-def test_sessions_with_fastapi(serve):
+def test_fastapi_recipe_shares_sessions_between_workers(serve):
     with serve("sessions.md", "import FastAPI") as port:
         ann, bob = Visitor(port), Visitor(port)
         assert [ann.get()["visits"] for _ in range(20)] == [*range(1, 21)]
@@ -80,7 +80,7 @@ def test_sessions_with_fastapi(serve):
 
 
 @pytest.mark.long
-def test_limits_with_slowapi(serve):
+def test_slowapi_recipe_enforces_rate_limit(serve):
     def status(port):
         try:
             Visitor(port).get()
@@ -88,5 +88,5 @@ def test_limits_with_slowapi(serve):
             return error.code
         return 200
 
-    with serve("rate-limits.md", "slowapi") as port:
+    with serve("rate-limiting.md", "slowapi") as port:
         assert {status(port) for _ in range(50)} == {200, 429}

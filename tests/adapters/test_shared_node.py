@@ -26,7 +26,7 @@ input()
 
 @pytest.fixture
 def alone(monkeypatch):
-    """No node yet, and an application that no other process has."""
+    """Reset the shared node, and use a unique application name."""
     application = f"test-{uuid4()}"
     monkeypatch.setenv("COTERIE_APPLICATION", application)
     monkeypatch.setattr(_Shared, "node", None)
@@ -37,7 +37,7 @@ def alone(monkeypatch):
     clean_up(application)
 
 
-def test_threads_get_one_node_which_is_started_once(alone):
+def test_threads_share_one_started_node(alone):
     with ThreadPoolExecutor(8) as pool:
         nodes = {*pool.map(lambda _: shared_node(), range(8))}
     (node,) = nodes
@@ -46,7 +46,7 @@ def test_threads_get_one_node_which_is_started_once(alone):
     assert node.config.application == alone
 
 
-def test_a_program_can_hand_its_node_in(alone):
+def test_use_sets_the_shared_node(alone):
     node = BlockingNode(config("a"))
     use(node)
     assert shared_node() is node
@@ -55,7 +55,7 @@ def test_a_program_can_hand_its_node_in(alone):
         use("a")
 
 
-def test_a_forked_process_is_a_member_of_its_own(alone):
+def test_forked_process_becomes_a_separate_member(alone):
     node = shared_node()
     child = os.fork()
     if child == 0:
@@ -66,23 +66,23 @@ def test_a_forked_process_is_a_member_of_its_own(alone):
     until(lambda: node.counter("seen").value == 1)
 
 
-def test_processes_that_were_started_in_one_directory_belong_together(tmp_path):
+def test_processes_started_in_same_directory_form_a_cluster(tmp_path):
     there, elsewhere = tmp_path / "there", tmp_path / "elsewhere"
     environ = {name: text for name, text in os.environ.items() if name != "COTERIE_APPLICATION"}
-    workers, said = [], []
+    workers, outputs = [], []
     try:
-        for folder in (there, there, elsewhere):
-            folder.mkdir(exist_ok=True)
+        for directory in (there, there, elsewhere):
+            directory.mkdir(exist_ok=True)
             workers.append(
                 subprocess.Popen(
-                    [sys.executable, "-c", WORKER], cwd=folder, env=environ, text=True,
+                    [sys.executable, "-c", WORKER], cwd=directory, env=environ, text=True,
                     stdin=subprocess.PIPE, stdout=subprocess.PIPE,
                 )
             )  # fmt: skip
-            said.append(workers[-1].stdout.readline().split(maxsplit=1))
+            outputs.append(workers[-1].stdout.readline().split(maxsplit=1))
     finally:
         for worker in workers:
             worker.communicate("\n", timeout=30)
-        for _, application in said:
+        for _, application in outputs:
             clean_up(application.strip())
-    assert [count for count, _ in said] == ["1", "2", "1"]
+    assert [count for count, _ in outputs] == ["1", "2", "1"]

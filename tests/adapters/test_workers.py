@@ -1,4 +1,4 @@
-"""Sessions under gunicorn: each request may go to another worker, and workers come and go."""
+"""Sessions under gunicorn, where any worker may get the next request and workers are recycled."""
 
 import json
 import os
@@ -21,15 +21,15 @@ ROOT = Path(__file__).parent.parent.parent
 
 
 class Visitor:
-    """A browser."""
+    """An HTTP client that keeps cookies, like a browser."""
 
     def __init__(self, port):
         self._site = f"http://127.0.0.1:{port}/"
         self._opener = build_opener(HTTPCookieProcessor(CookieJar()))
 
     def get(self, page=""):
-        with self._opener.open(f"{self._site}{page}", timeout=60) as answer:
-            return json.load(answer)
+        with self._opener.open(f"{self._site}{page}", timeout=60) as response:
+            return json.load(response)
 
 
 @pytest.fixture(
@@ -39,7 +39,7 @@ class Visitor:
     ]
 )
 def port(request):
-    """A site with three workers. Each ends after some requests, when another one has the data."""
+    """Serve a site with three workers that hand off their data and exit after 20 requests."""
     module, option = request.param
     application = f"test-{uuid4()}"
     settings = {"COTERIE_APPLICATION": application, "COTERIE_HANDOVER": "10"}
@@ -59,14 +59,14 @@ def port(request):
     clean_up(application)
 
 
-def all_run(port):
-    """Whether there are three workers: a session is lost with the only one."""
+def all_workers_alive(port):
+    """Return whether all three workers are up. A lone worker would lose sessions when it exits."""
     with suppress(URLError):
         return Visitor(port).get("workers")["alive"] >= 3
 
 
-def test_the_next_request_sees_the_session_whichever_worker_gets_it(port):
-    until(lambda: all_run(port), 60)
+def test_session_is_visible_to_every_worker(port):
+    until(lambda: all_workers_alive(port), 60)
     ann, bob = Visitor(port), Visitor(port)
     assert [ann.get()["visits"] for _ in range(50)] == [*range(1, 51)]
     assert bob.get() == {"visits": 1}

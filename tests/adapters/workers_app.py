@@ -1,4 +1,4 @@
-"""What the workers of `test_killed_workers.py` serve: a hit of each kind of limit."""
+"""The application for `test_killed_workers.py`. Each request hits both kinds of rate limit."""
 
 import json
 import os
@@ -15,10 +15,11 @@ near = node.limiter("near", rate=300, per=24 * 3600)
 
 
 def application(environ, start_response):
-    """Answer whether both limits admit this request."""
+    """Respond with the decision of each limiter."""
     window = exact.reset_at()
     admitted = exact.hit()
-    same = window == exact.reset_at()  # else it is not known in which of the two it was
-    said = {"window": window if same else None, "exact": admitted, "near": near.hit()}
+    # If the window changed during the hit, the hit cannot be attributed to either window.
+    same = window == exact.reset_at()
+    body = {"window": window if same else None, "exact": admitted, "near": near.hit()}
     start_response("200 OK", [("Content-Type", "application/json")])
-    return [json.dumps(said).encode()]
+    return [json.dumps(body).encode()]

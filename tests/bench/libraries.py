@@ -1,6 +1,4 @@
-"""Stand-ins for pycrdt and loro with the calls that `bench/peers.py` makes, so that the tests do
-not depend on whether the libraries are installed.
-"""
+"""Fakes of pycrdt and loro, so that the benchmark tests do not need the real libraries."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ import pytest
 
 
 class Map(dict[str, str]):
-    """A map that tells its document of every change."""
+    """A map that notifies its document of every change."""
 
     def __init__(self, doc: Doc) -> None:
         self.doc = doc
@@ -27,17 +25,17 @@ class Map(dict[str, str]):
 
 
 class Doc:
-    """A document of pycrdt with one map."""
+    """A pycrdt document with one map."""
 
     updates = 0
-    """The number of updates that were read, of all documents."""
+    """The number of updates read, across all documents."""
 
     def __init__(self, client_id: int) -> None:
         self.batched = False
         self.map = Map(self)
         self.observers: list[Callable[[Any], object]] = []
 
-    def get(self, name: str, *, type: type[Map]) -> Map:  # noqa: A002  # as pycrdt calls it
+    def get(self, name: str, *, type: type[Map]) -> Map:  # noqa: A002
         assert type is Map
         return self.map
 
@@ -74,10 +72,10 @@ class Doc:
 
 
 class LoroDoc:
-    """A document of loro with one map and one counter."""
+    """A loro document with one map and one counter."""
 
     commits = 0
-    """The number of commits, of all documents."""
+    """The number of commits, across all documents."""
     peer_id = 0
     oplog_frontiers = "frontiers"
     oplog_vv = "vector"
@@ -103,7 +101,7 @@ class LoroDoc:
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make both stand-ins importable under the names of the libraries."""
+    """Make both fakes importable under the names of the real libraries."""
     pycrdt, loro = ModuleType("pycrdt"), ModuleType("loro")
     pycrdt.__dict__.update(Doc=Doc, Map=Map)
     loro.__dict__.update(

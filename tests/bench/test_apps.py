@@ -6,7 +6,7 @@ from coterie.bench import apps, embed, measure
 
 
 @pytest.mark.long
-def test_each_figure_is_measured(monkeypatch):
+def test_apps_topic_reports_every_measurement(monkeypatch):
     monkeypatch.setattr(apps, "CALLS", 10)
     monkeypatch.setattr(embed, "CALLS", 10)
     monkeypatch.setattr(apps, "SESSIONS", 20)
@@ -14,6 +14,6 @@ def test_each_figure_is_measured(monkeypatch):
     monkeypatch.setattr(apps, "SUCCESSIONS", 1)
     monkeypatch.setattr(measure, "RUNS", 1)
     monkeypatch.setattr(embed, "which", lambda _: None)
-    figures = [*apps.measure(lambda _: None)]
-    assert [figure.unit for figure in figures] == ["µs"] * 7 + ["s"] + ["MiB"] * 2
-    assert all(figure.value > 0 for figure in figures)
+    measurements = [*apps.measure(lambda _: None)]
+    assert [measurement.unit for measurement in measurements] == ["µs"] * 7 + ["s"] + ["MiB"] * 2
+    assert all(measurement.value > 0 for measurement in measurements)

@@ -1,6 +1,4 @@
-"""Each case of `coterie bench cluster` in short: a few agents, one trial, and limits that hold on a
-busy machine too.
-"""
+"""Short versions of the `coterie bench cluster` cases, with bounds that hold on a busy host."""
 
 from __future__ import annotations
 
@@ -12,8 +10,15 @@ import pytest
 
 from coterie.bench import cluster as measured
 from coterie.bench.agents import Agents
-from coterie.bench.cluster import heard, kill_one, leave_one, start_at_once, stop_half, tell_all
-from coterie.bench.idle import Idle, watched
+from coterie.bench.cluster import (
+    broadcast_events,
+    kill_one,
+    leave_one,
+    start_concurrently,
+    stop_half,
+    summarize_broadcasts,
+)
+from coterie.bench.idle import Idle, observe_idle
 
 SIZE = 7
 
@@ -26,16 +31,17 @@ def cluster() -> Iterator[Agents]:
 
 
 @pytest.mark.long
-def test_an_idle_agent_wakes_up_for_what_it_does_and_no_more(cluster: Agents) -> None:
+def test_idle_agent_wakes_only_for_probes(cluster: Agents) -> None:
     cluster.wait_until_together(1.0)
-    idle: list[Idle] = watched(cluster.running, 4.0)
+    idle: list[Idle] = observe_idle(cluster.running, 4.0)
     for agent in idle:
-        assert 2 <= agent.wake_ups < 6  # its question, the answer, and the question of another
+        # An agent wakes to send its probe, to read the ack, and to ack another agent's probe.
+        assert 2 <= agent.wake_ups < 6
         assert agent.share < 1.0
 
 
 @pytest.mark.long
-def test_all_know_of_a_crash_before_a_suspicion_can_run_out(cluster: Agents) -> None:
+def test_crash_is_detected_before_suspicion_timeout(cluster: Agents) -> None:
     took = []
     for _ in range(2):
         seen = kill_one(cluster)
@@ -43,13 +49,13 @@ def test_all_know_of_a_crash_before_a_suspicion_can_run_out(cluster: Agents) -> 
         assert min(seen) >= 0
         took.append(max(seen))
         cluster.add(1)
-    # Its host refuses what comes for it, so nobody waits for it to refute, which takes 2.3 s.
+    # The host responds with ICMP port unreachable, so the 2.3 s suspicion timeout is skipped.
     assert min(took) < 2.3
     assert max(took) < 4.0
 
 
 @pytest.mark.long
-def test_all_know_of_a_leave_at_once(cluster: Agents) -> None:
+def test_leave_reaches_all_agents_quickly(cluster: Agents) -> None:
     took = leave_one(cluster)
     assert len(took) == SIZE - 1
     assert max(took) < 1.0
@@ -57,47 +63,47 @@ def test_all_know_of_a_leave_at_once(cluster: Agents) -> None:
 
 
 @pytest.mark.long
-def test_no_event_is_missed_and_most_arrive_at_once(cluster: Agents) -> None:
-    arrived = tell_all(cluster, 30)
+def test_broadcasts_reach_all_agents_quickly(cluster: Agents) -> None:
+    arrived = broadcast_events(cluster, 30)
     assert [len(each) for each in arrived] == [SIZE] * 30
     assert median(max(each) for each in arrived) < 0.2
 
 
 @pytest.mark.long
-def test_agents_that_were_stopped_agree_with_the_others_when_they_go_on(cluster: Agents) -> None:
+def test_paused_agents_converge_after_resuming(cluster: Agents) -> None:
     stopped = {agent.name for agent in cluster.running[-(SIZE // 2) :]}
     before = time.time()
     assert stop_half(cluster, 6.0) < 4.0
     failed = {
-        noticed.name
+        change.name
         for agent in cluster.running
-        for noticed in agent.journal.noticed
-        if noticed.state == "failed" and noticed.at > before
+        for change in agent.journal.noticed
+        if change.state == "failed" and change.at > before
     }
     assert failed
     assert failed <= stopped
 
 
 @pytest.mark.long
-def test_agents_that_start_at_once_see_each_other_soon(
+def test_concurrently_started_agents_converge_quickly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(measured, "SETTLE_SECONDS", 0.5)
-    forked, bound, together = start_at_once(SIZE)
+    forked, bound, together = start_concurrently(SIZE)
     assert forked < bound
     assert together - bound < 3.0
 
 
-def test_an_event_that_somebody_missed_is_counted_and_not_timed() -> None:
-    everybody = [[0.01 * number, 0.002] for number in range(1, 101)]
-    middle, nearly_all, missed = heard([*everybody, [9.0], []], 2)
-    assert middle.value == pytest.approx(0.505)
-    assert middle.high == 1.0
-    assert nearly_all.value == pytest.approx(0.99)
+def test_missed_event_is_counted_but_not_timed() -> None:
+    delivered = [[0.01 * number, 0.002] for number in range(1, 101)]
+    p50, p99, missed = summarize_broadcasts([*delivered, [9.0], []], 2)
+    assert p50.value == pytest.approx(0.505)
+    assert p50.high == 1.0
+    assert p99.value == pytest.approx(0.99)
     assert missed.value == 3
 
 
-def test_a_case_that_is_not_there_is_said_to_be_missing() -> None:
-    said: list[str] = []
-    assert list(measured.measure(said.append, only="nonsense")) == []
-    assert "crash of 5, crash of 16" in said[0]
+def test_unknown_case_lists_available_cases() -> None:
+    messages: list[str] = []
+    assert list(measured.measure(messages.append, only="nonsense")) == []
+    assert "crash of 5, crash of 16" in messages[0]

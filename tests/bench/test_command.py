@@ -1,4 +1,4 @@
-"""`coterie bench` prints its figures as a table and as JSON."""
+"""`coterie bench` prints its results as a table and as JSON."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ import pytest
 from coterie.bench import channel, channel_program, crdt, idle, measure, peers
 from coterie.bench.agents import Agents, release
 from coterie.bench.command import TOPICS, add, aligned, rounded
-from coterie.bench.measure import RUNS, Beside, Figure, in_turns, rates
-from coterie.bench.probe_load import Asker
+from coterie.bench.measure import RUNS, Comparison, Measurement, rates, run_interleaved
+from coterie.bench.probe_load import ProbeGenerator
 from coterie.gossip import Address
 from tests.bench import libraries
 
 
-def bench(*words: str) -> int:
+def bench(*argv: str) -> int:
     parser = argparse.ArgumentParser()
     add(parser.add_subparsers())
-    args = parser.parse_args(["bench", *words])
+    args = parser.parse_args(["bench", *argv])
     code: int = args.run(args)
     return code
 
 
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the topic `crdt` small enough for a test."""
+    """Shrink the `crdt` topic to a size suitable for tests."""
     monkeypatch.setattr(crdt, "ENTRIES", 1000)
     monkeypatch.setattr(crdt, "WRITES", 200)
     monkeypatch.setattr(measure, "RUNS", 1)
 
 
 @pytest.mark.usefixtures("few")
-def test_json_on_stdout_and_progress_on_stderr(
+def test_json_goes_to_stdout_and_progress_to_stderr(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     libraries.install(monkeypatch)
@@ -45,31 +45,31 @@ def test_json_on_stdout_and_progress_on_stderr(
     printed = capsys.readouterr()
     answer = json.loads(printed.out)
     assert set(answer["machine"]) == {"python", "system", "cores"}
-    figures = {figure["what"]: figure for figure in answer["figures"]}
-    assert len(figures) == len(answer["figures"]) == 28
-    for figure in figures.values():
-        assert figure["topic"] == "crdt"
-        assert 0 < figure["low"] <= figure["value"] <= figure["high"]
-        for beside in figure["beside"]:
+    measurements = {measurement["what"]: measurement for measurement in answer["figures"]}
+    assert len(measurements) == len(answer["figures"]) == 28
+    for measurement in measurements.values():
+        assert measurement["topic"] == "crdt"
+        assert 0 < measurement["low"] <= measurement["value"] <= measurement["high"]
+        for beside in measurement["beside"]:
             assert 0 < beside["low"] <= beside["value"] <= beside["high"]
             assert beside["ratio"] > 0
-    put, *_ = figures.values()
+    put, *_ = measurements.values()
     assert [beside["peer"] for beside in put["beside"]] == ["pycrdt"]
     assert put["bar"] == "≥ 1.5× pycrdt (target 3×)"
     assert printed.err.count("crdt: ") == 16
 
 
 @pytest.mark.usefixtures("few")
-def test_every_bar_is_that_of_a_figure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_target_matches_a_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     libraries.uninstall(monkeypatch)
-    measured = {figure.what for figure in crdt.measure(lambda _: None)}
-    smaller = {bar.replace("100,000", "1,000").replace("10,000", "100") for bar in crdt.BARS}
+    measured = {measurement.what for measurement in crdt.measure(lambda _: None)}
+    smaller = {bar.replace("100,000", "1,000").replace("10,000", "100") for bar in crdt.TARGETS}
     assert smaller <= measured
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("few")
-def test_other_libraries_have_their_columns(
+def test_table_includes_installed_libraries(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     libraries.install(monkeypatch)
@@ -77,13 +77,15 @@ def test_other_libraries_have_their_columns(
     heading, put, *_ = capsys.readouterr().out.splitlines()
     assert heading.split()[-2:] == ["beside", "bar"]
     assert re.search(r" writes/s +pycrdt [\d,]+ \([\d.]+×\) +≥ 1\.5× pycrdt", put)
-    assert libraries.Doc.updates == 1000  # of every single put
-    assert libraries.LoroDoc.commits > 1000  # of every increment, and of some maps
+    # Every put produces one update.
+    assert libraries.Doc.updates == 1000
+    # Every increment commits, and so do some map writes.
+    assert libraries.LoroDoc.commits > 1000
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("few")
-def test_what_is_not_installed_is_said_to_be_missing(
+def test_table_marks_missing_libraries(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     libraries.uninstall(monkeypatch)
@@ -94,14 +96,14 @@ def test_what_is_not_installed_is_said_to_be_missing(
     assert not any(re.search(r"\d \([\d.]+×\)", line) for line in lines)
 
 
-def test_a_table_without_a_terminal_is_plain_text(
+def test_table_is_plain_text_without_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    figures = [
-        Figure.of("idle", "CPU", [0.1, 0.2, 0.3], "%"),
-        Figure.of("idle", "size", [7], "MiB"),
+    measurements = [
+        Measurement.of("idle", "CPU", [0.1, 0.2, 0.3], "%"),
+        Measurement.of("idle", "size", [7], "MiB"),
     ]
-    monkeypatch.setattr(idle, "measure", lambda _: iter(figures))
+    monkeypatch.setattr(idle, "measure", lambda _: iter(measurements))
     assert bench("idle") == 0
     assert capsys.readouterr().out.splitlines() == [
         "topic  what  median  lowest  highest  unit",
@@ -110,21 +112,23 @@ def test_a_table_without_a_terminal_is_plain_text(
     ]
 
 
-def test_peers_are_told_of_the_earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[object] = []
+def test_peers_topic_receives_against_option(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[object] = []
 
-    def measured(_: object, **options: object) -> list[Figure]:
-        told.append(options)
-        return [Figure.of("peers", "w", [1.0], "s")]
+    def measured(_: object, **options: object) -> list[Measurement]:
+        calls.append(options)
+        return [Measurement.of("peers", "w", [1.0], "s")]
 
     monkeypatch.setattr(peers, "measure", measured)
     assert bench("peers", "--against", "PYTHON") == 0
-    assert told == [{"full": False, "against": "PYTHON"}]
+    assert calls == [{"full": False, "against": "PYTHON"}]
 
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_the_channel_is_measured_beside_another_release(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_channel_topic_measures_encryption_startup_and_garbage(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(channel_program, "DATAGRAMS", 10)
     monkeypatch.setattr(channel_program, "ENTRIES", 10)
     assert channel_program.sealing(159)[1] == 200
@@ -134,7 +138,7 @@ def test_the_channel_is_measured_beside_another_release(monkeypatch: pytest.Monk
         assert channel.garbage(agents.running[0]) > 0
 
 
-def test_an_unknown_topic_is_bad_usage(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_topic_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         bench("nonsense")
     assert ended.value.code == 2
@@ -146,18 +150,19 @@ def test_every_topic_has_its_module(topic: str) -> None:
     assert callable(import_module(f"coterie.bench.{topic}").measure)
 
 
-def test_the_median_is_told_with_its_extremes() -> None:
-    figure = Figure.of("t", "w", [5.0, 1.0, 3.0], "u")
-    assert (figure.low, figure.value, figure.high) == (1.0, 3.0, 5.0)
+def test_measurement_reports_median_and_range() -> None:
+    measurement = Measurement.of("t", "w", [5.0, 1.0, 3.0], "u")
+    assert (measurement.low, measurement.value, measurement.high) == (1.0, 3.0, 5.0)
 
 
-def test_ratios_are_those_of_the_same_turn() -> None:
-    beside = Beside.of("other", [1.0, 20.0, 3.0], [2.0, 10.0, 1.0])
+def test_comparison_uses_per_round_ratios() -> None:
+    beside = Comparison.of("other", [1.0, 20.0, 3.0], [2.0, 10.0, 1.0])
     assert (beside.low, beside.value, beside.high) == (1.0, 2.0, 10.0)
-    assert beside.ratio == 2.0  # of 0.5, 2 and 3: not the ratio of the medians
+    # This is the median of the ratios 0.5, 2 and 3, not the ratio of the medians.
+    assert beside.ratio == 2.0
 
 
-def test_contestants_take_turns_on_something_fresh() -> None:
+def test_interleaved_runs_alternate_and_prepare_each_run() -> None:
     done: list[str] = []
 
     def contestant(name: str) -> Callable[[], Callable[[], object]]:
@@ -167,12 +172,12 @@ def test_contestants_take_turns_on_something_fresh() -> None:
 
         return prepare
 
-    taken = in_turns({name: contestant(name) for name in "ab"})
+    taken = run_interleaved({name: contestant(name) for name in "ab"})
     assert [len(samples) for samples in taken.values()] == [RUNS, RUNS]
     assert done == ["prepare a", "run a", "prepare b", "run b"] * RUNS
 
 
-def test_each_run_works_on_something_fresh() -> None:
+def test_rates_prepares_each_run() -> None:
     prepared: list[list[int]] = []
 
     def prepare() -> Callable[[int], object]:
@@ -195,7 +200,7 @@ def test_each_run_works_on_something_fresh() -> None:
         (-1234.0, "-1,230"),
     ],
 )
-def test_figures_are_rounded_to_three_digits(number: float, text: str) -> None:
+def test_numbers_are_rounded_to_three_digits(number: float, text: str) -> None:
     assert rounded(number) == text
 
 
@@ -207,9 +212,9 @@ def test_columns_are_aligned() -> None:
     ]
 
 
-def test_an_asker_that_has_met_nobody_is_not_ready() -> None:
-    asker = Asker("asker", b"secret", Address("127.0.0.1", 1))
-    asker.peer.start(0)
-    assert not asker.ready
+def test_probe_generator_is_not_ready_before_joining() -> None:
+    generator = ProbeGenerator("asker", b"secret", Address("127.0.0.1", 1))
+    generator.peer.start(0)
+    assert not generator.ready
     with pytest.raises(AssertionError, match="ready"):
-        asker.questions(1)
+        generator.make_probes(1)

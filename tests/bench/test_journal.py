@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.bench.agents import Journal, Noticed
+from coterie.bench.agents import Journal, StateChange
 from coterie.gossip import Address
 
 START = """\
@@ -39,7 +39,7 @@ def journal(path: Path) -> Iterator[Journal]:
     journal.close()
 
 
-def test_it_knows_what_was_said_so_far(path: Path, journal: Journal) -> None:
+def test_log_reader_tracks_state_after_read(path: Path, journal: Journal) -> None:
     assert (journal.alive, journal.latest, journal.listening, journal.http) == (1, 0.0, None, "")
     path.write_text(START)
     assert journal.http == ""
@@ -48,18 +48,18 @@ def test_it_knows_what_was_said_so_far(path: Path, journal: Journal) -> None:
     assert (journal.gossip, journal.http) == (Address("127.0.0.1", 7001), "http://127.0.0.1:8001")
 
 
-def test_it_is_read_in_pieces_that_end_anywhere(path: Path, journal: Journal) -> None:
+def test_log_reader_handles_partial_lines(path: Path, journal: Journal) -> None:
     with path.open("a") as log:
         for character in START + LATER:
             log.write(character)
             log.flush()
             journal.read()
     assert journal.noticed == [
-        Noticed(1.25, "bench-1", "alive"),
-        Noticed(2.0, "bench-1", "suspect"),
-        Noticed(3.0, "bench-1", "failed"),
-        Noticed(4.0, "bench-2", "alive"),
-        Noticed(5.0, "bench-1", "failed"),
+        StateChange(1.25, "bench-1", "alive"),
+        StateChange(2.0, "bench-1", "suspect"),
+        StateChange(3.0, "bench-1", "failed"),
+        StateChange(4.0, "bench-2", "alive"),
+        StateChange(5.0, "bench-1", "failed"),
     ]
     assert journal.others == {"bench-1": "failed", "bench-2": "alive"}
     assert (journal.alive, journal.latest) == (2, 5.0)

@@ -1,4 +1,4 @@
-"""A small version of each case of the membership benchmark, and the figures from its samples."""
+"""Small versions of the membership benchmark cases, and the metrics computed from their samples."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import pytest
 
 from coterie.bench import membership
 from coterie.bench.command import add
-from coterie.bench.membership import CASES, CONFIGURATIONS, Case, figure, measure, played, tasks
+from coterie.bench.membership import CASES, CONFIGURATIONS, Case, figure, measure, run_tasks, tasks
 from coterie.bench.membership_cases import (
-    WAIT_SECONDS_MAX,
-    about,
+    WAIT_TIMEOUT_SECONDS,
     crashes,
     cuts,
+    events_about,
     formed,
     halves,
     joining,
@@ -29,14 +29,14 @@ from coterie.bench.membership_cases import (
 )
 from coterie.bench.membership_figures import (
     FALSE,
+    Metric,
     Samples,
-    Wanted,
     counted,
     failed_share,
-    longest_forgiven,
-    middle,
-    nearly_all,
-    together,
+    longest_tolerated_pause,
+    p50,
+    p99,
+    pool_samples,
     worst,
 )
 from coterie.bench.membership_plots import MISSING, draw, steps
@@ -71,8 +71,8 @@ FEW: Mapping[str, Mapping[str, Any]] = {
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every case small enough for a test."""
     small = {
-        name: Case(play=CASES[name].play, figures=CASES[name].figures, quick=how, full=how)
-        for name, how in FEW.items()
+        name: Case(play=CASES[name].play, figures=CASES[name].figures, quick=kwargs, full=kwargs)
+        for name, kwargs in FEW.items()
     }
     monkeypatch.setattr(membership, "CASES", small)
 
@@ -81,50 +81,55 @@ def few(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("timing", "power", "patience", "periods"),
+    ("timing", "power", "min_delay_ns", "periods"),
     [
-        (LAN, False, 0, 2),  # its host refuses: nothing to wait for
+        # The host responds with ICMP port unreachable, so there is no suspicion timeout.
+        (LAN, False, 0, 2),
         (LAN, True, LAN.suspicion_timeout(5, accusers=4), 2),
-        (SWIM, False, SWIM.suspicion_timeout(5), 4),  # each probes in an order of its own
+        # Each member probes in its own random order.
+        (SWIM, False, SWIM.suspicion_timeout(5), 4),
         (SWIM, True, SWIM.suspicion_timeout(5), 4),
     ],
 )
-def test_a_crash_is_announced_to_all_who_run(
-    timing: Timing, power: bool, patience: int, periods: int
+def test_crash_is_reported_by_all_running_members(
+    timing: Timing, power: bool, min_delay_ns: int, periods: int
 ) -> None:
     samples = crashes(timing, 1, trials=2, nodes=5, loss=0.0, power=power)
-    least, most = (each / 1e9 for each in (patience, patience + periods * timing.probe_interval))
+    least, most = (
+        each / 1e9 for each in (min_delay_ns, min_delay_ns + periods * timing.probe_interval)
+    )
     assert all(least < first < most for first in samples["first"])
     assert all(0.0 <= spread < 0.25 for spread in samples["spread"])
     assert samples["missed"] == samples["false"] == [0.0, 0.0]
 
 
-def test_a_crash_that_nobody_announces_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Less than a suspicion lasts.
-    monkeypatch.setattr("coterie.bench.membership_cases.WAIT_SECONDS_MAX", 2.0)
+def test_undetected_crash_counts_as_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+    # This is shorter than the suspicion timeout.
+    monkeypatch.setattr("coterie.bench.membership_cases.WAIT_TIMEOUT_SECONDS", 2.0)
     samples = crashes(LAN, 1, trials=1, nodes=5, loss=0.0, power=True)
     assert samples["first"] == samples["spread"] == [2.0]
     assert samples["missed"] == [1.0]
 
 
-def test_a_short_stop_is_forgiven_and_a_long_one_is_not() -> None:
+def test_short_pause_is_tolerated_and_long_pause_is_not() -> None:
     samples = stops(LAN, 1, trials=2, nodes=5, seconds=[0.2, 30.0])
     assert samples["seconds"] == [0.2, 30.0] * 2
     assert samples["failed"] == [0.0, 1.0] * 2
-    assert all(0.0 < back < WAIT_SECONDS_MAX for back in samples["back"][1::2])
+    assert all(0.0 < back < WAIT_TIMEOUT_SECONDS for back in samples["back"][1::2])
     assert samples["failed-others"] == [0.0] * 4
 
 
-def test_verdicts_about_starved_members_are_not_false() -> None:
+def test_failures_of_starved_members_are_not_false_positives() -> None:
     samples = starvation(
         LAN, 1, starved=[2], service=[0], bad=[60.0], good=[1.0], lasting=1.0, nodes=8
     )
     assert samples["false"] == samples["false-at-healthy"] == samples["suspected"] == [0.0]
-    assert samples["failed-starved"][0] >= 2 * 6  # both, to each of the healthy
+    # Each of the six healthy members reports both starved members.
+    assert samples["failed-starved"][0] >= 2 * 6
 
 
-def test_a_member_short_of_cpu_time_declares_no_other_failed() -> None:
-    """Its inbox holds refutations that it has not read yet; its late timers tell it so."""
+def test_starved_member_declares_no_healthy_member_failed() -> None:
+    """Late timers show the member that unread refutations may be waiting in its socket."""
     samples = starvation(
         LAN, 1, starved=[2], service=[0.5], bad=[60.0], good=[1.0], lasting=60.0, nodes=8
     )
@@ -132,43 +137,43 @@ def test_a_member_short_of_cpu_time_declares_no_other_failed() -> None:
     assert samples["false"] == [0.0]
 
 
-def test_both_sides_of_a_cut_are_timed_and_a_single_member_apart() -> None:
+def test_partition_times_both_sides_and_isolated_member_separately() -> None:
     least = LAN.suspicion_min / 1e9
     both = cuts(LAN, 1, nodes=[4, 6])
     assert all(least < known < 2 * least for known in both["known"])
     assert (len(both["known"]), both["alone"]) == (2, [])
     one = cuts(LAN, 1, nodes=[4], one=True)
     assert least < one["known"][0] < 2 * least
-    assert one["alone"][0] > 6 * least, "it may be cut off itself"
+    assert one["alone"][0] > 6 * least, "an isolated member must suspect its own connectivity"
     assert both["false"] == both["missed"] == [0.0, 0.0]
     assert one["false"] == one["missed"] == [0.0]
 
 
-def test_the_last_member_is_timed() -> None:
+def test_sole_survivor_detection_is_timed() -> None:
     samples = survivors(LAN, 1, nodes=[2, 5])
     assert all(LAN.suspicion_min / 1e9 < known < 4.0 for known in samples["known"])
     assert samples["missed"] == [0.0, 0.0]
 
 
-def test_events_are_told_apart_by_kind_and_by_whom_they_are_about() -> None:
+def test_events_are_filtered_by_kind_and_subject() -> None:
     sim = formed(LAN, 1, 3)
     sim["n1"].crash()
-    sim.run(WAIT_SECONDS_MAX)
-    joined = about(sim.events, MemberJoined, {"n1", "n2"})
+    sim.run(WAIT_TIMEOUT_SECONDS)
+    joined = events_about(sim.events, MemberJoined, {"n1", "n2"})
     assert sorted((node, event.member.name) for _, node, event in joined) == [
         ("n0", "n1"),
         ("n0", "n2"),
         ("n1", "n2"),
         ("n2", "n1"),
     ]
-    failed = about(sim.events, MemberFailed, {"n0", "n1", "n2"})
+    failed = events_about(sim.events, MemberFailed, {"n0", "n1", "n2"})
     assert sorted((node, event.member.name) for _, node, event in failed) == [
         ("n0", "n1"),
         ("n2", "n1"),
     ]
 
 
-def test_the_grid_is_every_combination() -> None:
+def test_starvation_runs_every_parameter_combination() -> None:
     samples = starvation(
         LAN, 1, starved=[1, 2], service=[0], bad=[0.1], good=[0.1, 0.2], lasting=0.2, nodes=4
     )
@@ -176,53 +181,53 @@ def test_the_grid_is_every_combination() -> None:
     assert grid == [(1, 0, 0.1, 0.1), (1, 0, 0.1, 0.2), (2, 0, 0.1, 0.1), (2, 0, 0.1, 0.2)]
 
 
-def test_an_idle_cluster_sends_a_probe_and_an_ack_per_member_and_period() -> None:
+def test_idle_cluster_sends_one_probe_and_ack_per_member_and_period() -> None:
     samples = quiet(LAN, 1, seconds=20.0, nodes=6)
     assert samples["datagrams"][0] == pytest.approx(2.0, abs=0.2)
     assert samples["bytes"][0] > 100
     assert samples["suspected"] == samples["false"] == [0.0]
 
 
-def test_halves_find_each_other() -> None:
+def test_partitioned_halves_converge_after_healing() -> None:
     samples = halves(LAN, 1, seconds=30.0, nodes=6)
-    assert 0.0 < samples["agreement"][0] < WAIT_SECONDS_MAX
+    assert 0.0 < samples["agreement"][0] < WAIT_TIMEOUT_SECONDS
     assert samples["missed"] == [0.0]
 
 
-def test_everybody_joins() -> None:
+def test_all_members_join_through_one_seed() -> None:
     samples = joining(LAN, 1, nodes=10)
     assert 0.0 < samples["full"][0] < 10.0
 
 
-def test_the_same_seed_gives_the_same_samples() -> None:
+def test_same_seed_gives_same_samples() -> None:
     assert crashes(LAN, 3, trials=1, nodes=5) == crashes(LAN, 3, trials=1, nodes=5)
     assert crashes(LAN, 3, trials=1, nodes=5) != crashes(LAN, 4, trials=1, nodes=5)
 
 
-# Figures.
+# Metrics.
 
 
-def test_statistics() -> None:
+def test_statistics_compute_median_p99_and_maximum() -> None:
     samples: Samples = {"x": [float(number) for number in range(200, 0, -1)]}
-    assert (middle("x")(samples), nearly_all("x")(samples), worst("x")(samples)) == (
+    assert (p50("x")(samples), p99("x")(samples), worst("x")(samples)) == (
         100.5,
         198,
         200,
     )
-    assert nearly_all("x")({"x": [7.0]}) == 7.0
+    assert p99("x")({"x": [7.0]}) == 7.0
 
 
-def test_the_longest_stop_that_is_forgiven_has_no_failure_below_it() -> None:
+def test_longest_tolerated_pause_stops_at_first_failure() -> None:
     samples: Samples = {"seconds": [3, 1, 2, 3, 1, 4], "failed": [1, 0, 0, 0, 0, 0]}
     assert failed_share(samples) == {1: 0, 2: 0, 3: 0.5, 4: 0}
-    assert longest_forgiven(samples) == 2
-    assert longest_forgiven({"seconds": [1.0], "failed": [1.0]}) == 0
+    assert longest_tolerated_pause(samples) == 2
+    assert longest_tolerated_pause({"seconds": [1.0], "failed": [1.0]}) == 0
 
 
-def test_seeds_are_taken_together_and_their_own_figures_are_the_bounds() -> None:
+def test_metric_pools_seeds_and_reports_per_seed_range() -> None:
     seeds: list[Samples] = [{"x": [1.0, 2.0, 3.0]}, {"x": [9.0]}]
-    assert together(seeds) == {"x": [1.0, 2.0, 3.0, 9.0]}
-    pooled = figure("a case", "swim", Wanted("median", middle("x"), "s", "≤ 1"), seeds)
+    assert pool_samples(seeds) == {"x": [1.0, 2.0, 3.0, 9.0]}
+    pooled = figure("a case", "swim", Metric("median", p50("x"), "s", "≤ 1"), seeds)
     assert (pooled.low, pooled.value, pooled.high) == (2.0, 2.5, 9.0)
     assert (pooled.case, pooled.configuration, pooled.figure) == ("a case", "swim", "median")
     assert (pooled.what, pooled.seeds, pooled.bar) == ("a case: median, swim", 2, "≤ 1")
@@ -230,10 +235,10 @@ def test_seeds_are_taken_together_and_their_own_figures_are_the_bounds() -> None
     assert (each.low, each.value, each.high, each.unit) == (6.0, 7.5, 9.0, "things/seed")
 
 
-# The campaign.
+# Running tasks.
 
 
-def test_every_configuration_meets_the_same_seeds() -> None:
+def test_every_configuration_uses_same_seeds() -> None:
     two = {"a": LAN, "b": Timing.local()}
     work = list(tasks({"gone": CASES["host gone"]}, two, full=True, only=""))
     assert [(task.seed, task.configuration) for task in work] == [
@@ -241,24 +246,24 @@ def test_every_configuration_meets_the_same_seeds() -> None:
     ]
     assert [task.timing for task in work[:2]] == list(two.values())
     (only,) = tasks(CASES, two, full=True, only="host gone, b, seed 1")
-    assert (only.seed, only.how) == (1, CASES["host gone"].full)
+    assert (only.seed, only.kwargs) == (1, CASES["host gone"].full)
 
 
-def test_what_processes_play_is_what_one_plays() -> None:
+def test_parallel_results_match_serial_results() -> None:
     case = Case(play=joining, figures=FALSE, quick={"nodes": 3}, full={})
     work = list(tasks({"joining": case}, CONFIGURATIONS, full=False, only=""))
-    here = [(taken.task, taken.samples) for taken in played(work, jobs=1)]
-    there = [(taken.task, taken.samples) for taken in played(work, jobs=2)]
+    here = [(taken.task, taken.samples) for taken in run_tasks(work, jobs=1)]
+    there = [(taken.task, taken.samples) for taken in run_tasks(work, jobs=2)]
     assert here == there
     assert len(here) == 2 * len(CONFIGURATIONS)
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("few")
-def test_every_case_gives_its_figures() -> None:
-    said: list[str] = []
-    figures = list(measure(said.append, jobs=1))
-    assert len(said) == 2 * len(FEW) * len(CONFIGURATIONS)
+def test_every_case_reports_its_metrics() -> None:
+    messages: list[str] = []
+    figures = list(measure(messages.append, jobs=1))
+    assert len(messages) == 2 * len(FEW) * len(CONFIGURATIONS)
     slowest = [each for each in figures if each.figure == "to the first, 99%"]
     assert [(each.case, each.configuration) for each in slowest] == [
         (case, configuration)
@@ -273,11 +278,13 @@ def test_every_case_gives_its_figures() -> None:
 
 @pytest.mark.usefixtures("few")
 @pytest.mark.long
-def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_prints_json_and_writes_samples(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     parser = argparse.ArgumentParser()
     add(parser.add_subparsers())
-    words = ["bench", "membership", "-o", "json", "--only", "gone", "--jobs", "1", "--plots"]
-    args = parser.parse_args([*words, str(tmp_path / "plots")])
+    argv = ["bench", "membership", "-o", "json", "--only", "gone", "--jobs", "1", "--plots"]
+    args = parser.parse_args([*argv, str(tmp_path / "plots")])
     assert args.run(args) == 0
     printed = capsys.readouterr()
     answer = json.loads(printed.out)["figures"]
@@ -289,13 +296,13 @@ def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
         assert len(samples["host gone"][name]["first"]) == 2
 
 
-def test_a_name_that_nothing_has_is_said() -> None:
-    said: list[str] = []
-    assert list(measure(said.append, only="nonsense", jobs=1)) == []
-    assert said == ["no case, configuration and seed has 'nonsense' in its name"]
+def test_unmatched_filter_is_reported() -> None:
+    messages: list[str] = []
+    assert list(measure(messages.append, only="nonsense", jobs=1)) == []
+    assert messages == ["no case, configuration or seed matches 'nonsense'"]
 
 
-# Curves.
+# Plots.
 
 POOLED = {
     "process crash": {name: {"first": [1.0, 2.0]} for name in "ab"},
@@ -306,7 +313,7 @@ POOLED = {
 
 
 @pytest.mark.long
-def test_curves_are_drawn_and_the_same_again(tmp_path: Path) -> None:
+def test_plots_are_reproducible(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     (tmp_path / "again").mkdir()
     paths = list(draw(POOLED, tmp_path))
@@ -316,23 +323,23 @@ def test_curves_are_drawn_and_the_same_again(tmp_path: Path) -> None:
         assert "<svg" in path.read_text("utf-8")
 
 
-def test_a_curve_of_many_times_has_few_steps() -> None:
+def test_distribution_is_downsampled_to_max_points() -> None:
     assert steps([3.0, 1.0, 2.0, 4.0]) == [(1.0, 0.25), (2.0, 0.5), (3.0, 0.75), (4.0, 1.0)]
     assert steps(range(1, 1001), 4) == [(250, 0.25), (500, 0.5), (750, 0.75), (1000, 1.0)]
     assert steps(range(1, 8), 3) == [(2, 2 / 7), (4, 4 / 7), (7, 1.0)]
 
 
-def test_a_curve_without_its_cases_is_left_out(tmp_path: Path) -> None:
+def test_plot_is_skipped_when_its_cases_are_missing(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     some = {"a stop forgiven": POOLED["a stop forgiven"]}
     assert [path.name for path in draw(some, tmp_path)] == ["pauses.svg"]
 
 
 @pytest.mark.usefixtures("few")
-def test_without_matplotlib_a_line_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_matplotlib_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    said: list[str] = []
-    figures = list(measure(said.append, only="joining", jobs=1, plots=tmp_path))
+    messages: list[str] = []
+    figures = list(measure(messages.append, only="joining", jobs=1, plots=tmp_path))
     assert [each.case for each in figures] == ["joining through one"] * len(CONFIGURATIONS)
-    assert said[-1] == MISSING
+    assert messages[-1] == MISSING
     assert [path.name for path in tmp_path.iterdir()] == ["samples.json"]

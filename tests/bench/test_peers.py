@@ -1,4 +1,4 @@
-"""`coterie bench peers` measures what it starts alike, and leaves out what is not installed."""
+"""`coterie bench peers` measures all products the same way and skips any that are not installed."""
 
 import sys
 from subprocess import CalledProcessError
@@ -6,7 +6,7 @@ from subprocess import CalledProcessError
 import pytest
 
 from coterie.bench import http, peers, peers_clusters, peers_requests
-from coterie.bench.agents import WAIT_SECONDS_MAX, Agents, member
+from coterie.bench.agents import WAIT_TIMEOUT_SECONDS, Agents, member
 from coterie.bench.cluster import kill_one
 from coterie.bench.measure import row
 
@@ -15,7 +15,7 @@ from coterie.bench.measure import row
 def small(monkeypatch):
     for module in peers_requests, peers_clusters:
         monkeypatch.setattr(module, "which", lambda _: None)
-    monkeypatch.setattr(peers_requests, "TURNS", 1)
+    monkeypatch.setattr(peers_requests, "ROUNDS", 1)
     monkeypatch.setattr(peers_requests, "REQUESTS", 32)
     monkeypatch.setattr(peers_requests, "CALLS", 32)
     monkeypatch.setattr(peers_clusters, "find_spec", lambda _: None)
@@ -24,30 +24,30 @@ def small(monkeypatch):
     monkeypatch.setattr(peers_clusters, "SETTLE_SECONDS", 0.1)
 
 
-def test_a_product_without_samples_is_not_installed():
+def test_product_without_samples_counts_as_not_installed():
     there, missing = row("w", "s", "", [1.0], {"there": [2.0], "missing": []}).beside
     assert there.ratio == 0.5
     assert missing.value is None
 
 
 @pytest.mark.slow
-def test_requests_are_counted_for_each_second_of_the_server(small):
-    figures = [*peers_requests.over_http(), *peers_requests.over_grpc(sys.executable)]
-    assert [figure.what for figure in figures] == [
+def test_request_rates_are_measured_for_http_and_grpc(small):
+    measurements = [*peers_requests.over_http(), *peers_requests.over_grpc(sys.executable)]
+    assert [measurement.what for measurement in measurements] == [
         f"{protocol}: {what}{how}"
         for protocol in ("HTTP", "gRPC")
         for what in ("write", "read")
         for how in ("", f", {http.CONNECTIONS} at once")
     ]
-    assert all(figure.value > 0 for figure in figures)
-    etcd, earlier = figures[-1].beside
+    assert all(measurement.value > 0 for measurement in measurements)
+    etcd, earlier = measurements[-1].beside
     assert etcd.value is None
     assert earlier.ratio
 
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_nodes_in_programs_start_and_are_idle(small):
+def test_embedded_nodes_are_measured_at_startup_and_idle(small):
     started, cpu, memory = *peers_clusters.started(2), *peers_clusters.idle()
     assert 0 < started.value < 60
     assert cpu.value < 100
@@ -63,7 +63,7 @@ def test_nodes_in_programs_start_and_are_idle(small):
     ],
 )
 @pytest.mark.long
-def test_a_crash_is_read_from_the_log_of_each_product(product, monkeypatch):
+def test_crash_is_read_from_each_products_log(product, monkeypatch):
     if product == "kinship":
         pytest.importorskip("kinship")
     monkeypatch.setattr("coterie.bench.cluster.SETTLE_SECONDS", 0.1)
@@ -71,20 +71,20 @@ def test_a_crash_is_read_from_the_log_of_each_product(product, monkeypatch):
         assert len(kill_one(cluster)) == 2
 
 
-def test_a_release_that_cannot_be_measured_has_an_empty_column():
+def test_unmeasurable_release_has_empty_column():
     def measured(python):
         if python != [sys.executable]:
             raise CalledProcessError(1, python)
         return 2.0
 
     python = "/releases/0.1.0/.venv/bin/python"
-    figure = peers.earlier("w", "s", "", python, measured)
-    assert figure.value == 2.0
-    assert [(beside.peer, beside.value) for beside in figure.beside] == [("0.1.0", None)]
+    measurement = peers.earlier("w", "s", "", python, measured)
+    assert measurement.value == 2.0
+    assert [(beside.peer, beside.value) for beside in measurement.beside] == [("0.1.0", None)]
 
 
-def test_a_product_that_hangs_has_the_longest_wait():
+def test_hung_product_is_reported_as_the_timeout():
     def hang():
         raise TimeoutError
 
-    assert peers_clusters.bounded(hang) == WAIT_SECONDS_MAX
+    assert peers_clusters.bounded(hang) == WAIT_TIMEOUT_SECONDS

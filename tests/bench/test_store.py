@@ -1,4 +1,4 @@
-"""Each case of `coterie bench store` in short: that it measures what it says, never how fast."""
+"""Short versions of the `coterie bench store` cases. They check correctness, not speed."""
 
 import sys
 
@@ -7,7 +7,7 @@ import pytest
 from coterie.bench import embed, store, store_growth, store_speed
 from coterie.bench.store import CASES, measure
 from coterie.bench.store_growth import MISSING, Curves, boots, changes, draw, replace, rewrite
-from coterie.bench.store_members import Members, digest, sees
+from coterie.bench.store_members import Members, count_alive, digest
 from coterie.bench.store_speed import (
     entries,
     few_differ,
@@ -21,7 +21,7 @@ from coterie.sim.environment.trace import Kind, Record
 
 
 def quiet(_):
-    """Say nothing."""
+    """Discard a progress message."""
 
 
 def curves():
@@ -31,7 +31,7 @@ def curves():
     return [*taken.figures({"disk": ("on a disk", "KiB", "≤ 9"), "message": ("sent", "B", "")})]
 
 
-def test_a_curve_is_told_by_its_end_and_extremes():
+def test_curve_reports_final_value_and_range():
     disk, message = curves()
     assert disk.what == "on a disk, after 3 boots with disks"
     assert (disk.low, disk.value, disk.high, disk.bar) == (10, 11, 11, "≤ 9")
@@ -39,7 +39,7 @@ def test_a_curve_is_told_by_its_end_and_extremes():
 
 
 @pytest.mark.long
-def test_curves_are_drawn_and_the_same_again(tmp_path):
+def test_plots_are_reproducible(tmp_path):
     pytest.importorskip("matplotlib")
     (tmp_path / "again").mkdir()
     path, again = draw(curves(), tmp_path), draw(curves(), tmp_path / "again")
@@ -48,29 +48,29 @@ def test_curves_are_drawn_and_the_same_again(tmp_path):
     assert "on a disk, KiB" in path.read_text("utf-8")
 
 
-def test_without_matplotlib_a_line_says_so(tmp_path, monkeypatch):
+def test_missing_matplotlib_is_reported(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     monkeypatch.setitem(store.CASES, "drawn", (1, 2, lambda *_: curves()))
-    said = []
-    assert len([*measure(said.append, only="drawn", plots=tmp_path)]) == 2
-    assert said == [MISSING]
+    messages = []
+    assert len([*measure(messages.append, only="drawn", plots=tmp_path)]) == 2
+    assert messages == [MISSING]
 
 
-def test_a_case_has_a_small_and_a_full_size(monkeypatch):
+def test_full_option_selects_full_size(monkeypatch):
     sizes = []
     monkeypatch.setitem(store.CASES, "sized", (1, 2, lambda size, _: sizes.append(size) or ()))
     assert [*measure(quiet, only="sized"), *measure(quiet, only="sized", full=True)] == []
     assert sizes == [1, 2]
 
 
-def test_a_case_that_is_not_there_is_said_so():
-    said = []
-    assert [*measure(said.append, only="nonsense")] == []
-    assert all(name in said[0] for name in CASES)
+def test_unknown_case_lists_available_cases():
+    messages = []
+    assert [*measure(messages.append, only="nonsense")] == []
+    assert all(name in messages[0] for name in CASES)
 
 
 @pytest.mark.parametrize("disks", [True, False])
-def test_boots_are_counted_and_messages_measured(disks):
+def test_restarts_are_counted_and_messages_measured(disks):
     counter, disk, message, start = boots(10, quiet, disks=disks)
     assert [number for number, _ in message.points] == [*range(11)]
     assert [number for number, _ in start.points] == [*range(1, 11)]
@@ -78,7 +78,7 @@ def test_boots_are_counted_and_messages_measured(disks):
     assert counter.points[0][1] == 0 < counter.value < disk.value * 1024
 
 
-def test_what_differs_is_exchanged():
+def test_sync_of_differing_entries_is_measured():
     factor, trips, whole, _ = few_differ(1000, quiet)
     assert 1 < factor.value < whole.value
     assert trips.value >= 1
@@ -86,40 +86,44 @@ def test_what_differs_is_exchanged():
     assert 100 < sent.value < 100_000
 
 
-def test_round_trips_are_those_of_the_longest_exchange():
+def test_round_trips_count_longest_exchange():
     def event(at, kind, node, cause):
         return Record(at, kind, node, 1 - node, b"", cause)
 
     second = 10**9
     log = [
         event(1 * second, Kind.WAKE, 0, -1),
-        event(2 * second, Kind.DELIVER, 1, 50),  # a question
-        event(3 * second, Kind.DELIVER, 0, 51),  # its answer, and the next question
+        # The first request arrives.
+        event(2 * second, Kind.DELIVER, 1, 50),
+        # The response arrives and triggers the next request.
+        event(3 * second, Kind.DELIVER, 0, 51),
         event(4 * second, Kind.DELIVER, 1, 52),
-        event(4 * second + 10**6, Kind.WAKE, 1, -1),  # it needed a moment
+        # The response is sent from a timer shortly afterwards.
+        event(4 * second + 10**6, Kind.WAKE, 1, -1),
         event(5 * second, Kind.DELIVER, 0, 54),
-        event(9 * second, Kind.WAKE, 0, -1),  # something else
+        # This timer is unrelated to the exchange.
+        event(9 * second, Kind.WAKE, 0, -1),
         event(10 * second, Kind.DELIVER, 1, 56),
     ]
     assert round_trips(log, 50) == 2
 
 
-def test_a_quiet_cluster_sends_nothing_for_its_data(monkeypatch):
+def test_idle_cluster_sends_no_extra_datagrams_for_data(monkeypatch):
     monkeypatch.setattr(store_speed, "IDLE_ENTRIES", 20)
     (figure,) = idle(60, quiet)
     assert figure.value == 0
 
 
-def test_rows_are_saved_one_by_one(tmp_path):
+def test_sqlite_insert_rate_is_measured(tmp_path):
     rows = [(bytes([number]), b"value") for number in range(10)]
     assert store_speed.insert(rows, tmp_path / "rows.db") > 0
 
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_members_run_functions_in_processes_of_their_own(tmp_path):
+def test_members_run_functions_in_separate_processes(tmp_path):
     with Members(2, tmp_path) as cluster:
-        assert cluster.running[0].call(sees) == 2
+        assert cluster.running[0].call(count_alive) == 2
         before = cluster.settle()
         cluster.running[0].call(rewrite, 20, 0)
         cluster.running[1].call(replace, 20, 20)
@@ -134,14 +138,14 @@ def test_members_run_functions_in_processes_of_their_own(tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("change", [rewrite, replace])
 def test_changes_are_made_by_all_members(monkeypatch, change):
-    monkeypatch.setattr(store_growth, "AT_ONCE", 50)
+    monkeypatch.setattr(store_growth, "CHANGES_PER_WRITER", 50)
     memory, disk, message, start, newcomer = changes(500, quiet, change=change, what="keys")
     assert memory.points[-1][0] == 500
     assert min(disk.value, message.value, start.value, newcomer.value) > 0
 
 
 @pytest.mark.long
-def test_a_newcomer_gets_many_entries():
+def test_initial_sync_of_many_entries_is_measured():
     assert len([*entries(1000, quiet)]) == 4
 
 
@@ -156,8 +160,8 @@ def test_puts_reach_all_members(monkeypatch):
 
 
 @pytest.mark.long
-def test_puts_are_measured_beside_sqlite(monkeypatch):
-    monkeypatch.setattr(store_speed, "TURNS", 1)
+def test_durable_puts_are_compared_with_sqlite(monkeypatch):
+    monkeypatch.setattr(store_speed, "ROUNDS", 1)
     monkeypatch.setattr(store_speed, "ROWS", 10)
     monkeypatch.setattr(embed, "which", lambda _: None)
     _, _, waits = writes(1000, quiet)

@@ -1,4 +1,4 @@
-"""The processes of one example, started with the lines that it shows."""
+"""Runs the processes of an example, using the commands in its docstring."""
 
 import ast
 import os
@@ -14,17 +14,19 @@ from pathlib import Path
 from tests.node.waiting import until
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
-PATIENCE = 60.0
+WAIT_TIMEOUT_SECONDS = 60.0
 
 
 class Example:
-    """A copy of an example, with an application of its own: it meets no other processes."""
+    """A copy of an example with a unique application name, which isolates it from other
+    processes.
+    """
 
-    def __init__(self, name, observer, folder):
+    def __init__(self, name, observer, directory):
         self.observer = observer
-        self._folder = folder
+        self._directory = directory
         self._started = []
-        self.file = folder / "examples" / f"{name}.py"
+        self.file = directory / "examples" / f"{name}.py"
         self.file.parent.mkdir()
         shutil.copy(EXAMPLES / "run_once.py", self.file.parent)
         source = (EXAMPLES / self.file.name).read_text("utf-8")
@@ -42,15 +44,15 @@ class Example:
             with process, suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
 
-    def start(self, program, *more, port=9001):
-        """Run the line of the example that begins with this program, with more arguments."""
+    def start(self, program, *extra_args, port=9001):
+        """Run the docstring command that starts with `program`, with extra arguments appended."""
         (line,) = [line for line in self._lines if line.startswith(program)]
-        command = [*shlex.split(line.replace("9001", str(port))), *more]
+        command = [*shlex.split(line.replace("9001", str(port))), *extra_args]
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        places = {"HOME": str(self._folder), "TMPDIR": str(self._folder), "PATH": path}
-        with (self._folder / "log").open("a") as log:
+        overrides = {"HOME": str(self._directory), "TMPDIR": str(self._directory), "PATH": path}
+        with (self._directory / "log").open("a") as log:
             process = subprocess.Popen(
-                command, cwd=self._folder, env=os.environ | places,
+                command, cwd=self._directory, env=os.environ | overrides,
                 stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
         self._started.append(process)
@@ -58,47 +60,51 @@ class Example:
 
     @property
     def log(self):
-        return (self._folder / "log").read_text("utf-8")
+        return (self._directory / "log").read_text("utf-8")
 
     def _others(self):
         return [each for each in self.observer.members() if each.name != self.observer.name]
 
     @property
     def alive(self):
-        """The addresses of the members that run; no two processes have the same."""
+        """The addresses of the live members. Each process has a different address."""
         return {member.address for member in self._others() if member.state == "alive"}
 
-    def meet(self, number):
-        """Return when so many processes are members."""
-        until(lambda: len(self.alive) == number, PATIENCE)
+    def wait_for_members(self, number):
+        """Wait until exactly `number` processes are live members."""
+        until(lambda: len(self.alive) == number, WAIT_TIMEOUT_SECONDS)
 
     @contextmanager
     def replacing(self, number=1):
-        """Return when so many members are others than before, and none is missing."""
+        """After the block, wait until `number` members have been replaced and none is missing."""
         before = self.alive
         yield
-        until(lambda: len(self.alive) == len(before) == len(self.alive & before) + number, PATIENCE)
+        until(
+            lambda: len(self.alive) == len(before) == len(self.alive & before) + number,
+            WAIT_TIMEOUT_SECONDS,
+        )
 
-    def counts(self, name, number):
-        """Return when the counter has this value; it may not have a greater one."""
+    def wait_for_count(self, name, number):
+        """Wait until the counter `name` reaches `number`, and assert that it did not overshoot."""
         counter = self.observer.counter(name)
-        until(lambda: counter.value >= number, PATIENCE)
+        until(lambda: counter.value >= number, WAIT_TIMEOUT_SECONDS)
         assert counter.value == number
 
     def stop(self, *processes, by=signal.SIGTERM):
-        """End these in the ordinary way. All processes of the example have left then."""
+        """Stop `processes` gracefully, and assert that all of the example's members have left."""
         for process in processes:
-            if by == signal.SIGINT:  # a terminal sends it to all processes of a program
+            # A terminal sends SIGINT to the whole process group.
+            if by == signal.SIGINT:
                 os.killpg(process.pid, by)
             else:
                 process.send_signal(by)
         for process in processes:
-            assert process.wait(PATIENCE) == 0, self.log
+            assert process.wait(WAIT_TIMEOUT_SECONDS) == 0, self.log
         assert {member.state for member in self._others()} == {"left"}, self.log
 
 
 def children(process):
-    """The workers of a server."""
+    """Return the process IDs of a server's workers."""
     found = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text("utf-8").split()
     commands = {int(pid): Path(f"/proc/{pid}/cmdline").read_text("utf-8") for pid in found}
     return [pid for pid, command in commands.items() if "resource_tracker" not in command]

@@ -1,4 +1,4 @@
-"""Programs that serve no pages: workers, schedulers, scripts and services."""
+"""Examples that are not web applications: workers, schedulers, scripts and services."""
 
 import os
 import re
@@ -10,36 +10,36 @@ from itertools import pairwise
 import pytest
 
 from coterie import BlockingNode, Config
-from tests.examples.example import EXAMPLES, PATIENCE
+from tests.examples.example import EXAMPLES, WAIT_TIMEOUT_SECONDS
 from tests.node.waiting import until
 
 
-def test_celery(example):
+def test_celery_workers_share_counter_across_restart(example):
     site = example("celery_app")
     worker = site.start("celery", "--concurrency", "2")
-    site.meet(2)
-    assert site.start("python").wait(PATIENCE) == 0
-    site.counts("tasks", 10)
+    site.wait_for_members(2)
+    assert site.start("python").wait(WAIT_TIMEOUT_SECONDS) == 0
+    site.wait_for_count("tasks", 10)
     with site.replacing(2):
         os.killpg(worker.pid, signal.SIGKILL)
         worker = site.start("celery", "--concurrency", "2")
-    assert site.start("python").wait(PATIENCE) == 0
-    site.counts("tasks", 20)
+    assert site.start("python").wait(WAIT_TIMEOUT_SECONDS) == 0
+    site.wait_for_count("tasks", 20)
     site.stop(worker)
 
 
-def test_apscheduler_runs_each_job_once_also_when_the_leader_is_killed_in_the_middle(example):
+def test_apscheduler_runs_each_job_once_when_leader_is_killed_mid_job(example):
     site = example("apscheduler_jobs")
     first = site.start("python")
-    until(lambda: runs(site, "ends"), PATIENCE)
+    until(lambda: runs(site, "ends"), WAIT_TIMEOUT_SECONDS)
     second = site.start("python")
-    site.meet(2)
-    until(lambda: killed_in_the_middle(first, site), PATIENCE)
+    site.wait_for_members(2)
+    until(lambda: kill_during_job(first, site), WAIT_TIMEOUT_SECONDS)
     interrupted = runs(site, "begins")[-1]
     number = len(runs(site, "ends"))
-    until(lambda: len(runs(site, "ends")) > number + 3, PATIENCE)
+    until(lambda: len(runs(site, "ends")) > number + 3, WAIT_TIMEOUT_SECONDS)
     third = site.start("python")
-    site.meet(2)
+    site.wait_for_members(2)
     site.stop(second, third)
     began = runs(site, "begins")
     assert_each_second_once(began)
@@ -48,12 +48,12 @@ def test_apscheduler_runs_each_job_once_also_when_the_leader_is_killed_in_the_mi
 
 
 def runs(site, what):
-    """The times of the runs that begin or end, as the log has them."""
+    """Return the scheduled times of the runs that the log reports with the word `what`."""
     return re.findall(rf"(\d\d:\d\d:\d\d) {what}", site.log)
 
 
-def killed_in_the_middle(process, site):
-    """Kill a process if its job has begun and not ended; else let it go on."""
+def kill_during_job(process, site):
+    """Kill `process` if it is in the middle of a job, and return whether it was killed."""
     if len(runs(site, "begins")) == len(runs(site, "ends")):
         return False
     process.send_signal(signal.SIGSTOP)
@@ -71,32 +71,32 @@ def assert_each_second_once(times):
 
 
 @pytest.mark.long
-def test_celery_beat_sends_each_task_once_also_when_the_leader_is_killed(example):
+def test_celery_beat_sends_each_task_once_when_leader_is_killed(example):
     site = example("celery_beat")
     worker = site.start("celery --workdir examples --app celery_beat worker", "--concurrency", "1")
     beat = "celery --workdir examples --app celery_beat beat"
     first = site.start(beat)
-    until(lambda: len(runs(site, "sent")) > 1, PATIENCE)
+    until(lambda: len(runs(site, "sent")) > 1, WAIT_TIMEOUT_SECONDS)
     second = site.start(beat)
-    site.meet(2)
+    site.wait_for_members(2)
     number = len(runs(site, "sent"))
-    until(lambda: len(runs(site, "sent")) > number, PATIENCE)
+    until(lambda: len(runs(site, "sent")) > number, WAIT_TIMEOUT_SECONDS)
     first.kill()
-    until(lambda: len(runs(site, "sent")) > number + 4, PATIENCE)
+    until(lambda: len(runs(site, "sent")) > number + 4, WAIT_TIMEOUT_SECONDS)
     assert len(set(re.findall(r"sent by \S+/(\S+)", site.log))) == 2
     third = site.start(beat)
-    site.meet(2)
+    site.wait_for_members(2)
     site.stop(second, third, worker)
     assert_each_second_once(runs(site, "sent"))
 
 
-def test_a_run_is_known_to_another_member_before_it_starts(observer, monkeypatch):
+def test_run_is_replicated_before_it_starts(observer, monkeypatch):
     monkeypatch.syspath_prepend(str(EXAMPLES))
     from run_once import Runs
 
     due = datetime.now(UTC) + timedelta(hours=1)
     config = Config.local(observer.config.application, name="leader")
-    with BlockingNode(config) as node, node.leadership("job", timeout=PATIENCE) as term:
+    with BlockingNode(config) as node, node.leadership("job", timeout=WAIT_TIMEOUT_SECONDS) as term:
         runs = Runs(node, "job", term)
         assert datetime.now(UTC) - runs.last() < timedelta(minutes=1)
         assert runs.begin(due)
@@ -110,33 +110,33 @@ def test_a_run_is_known_to_another_member_before_it_starts(observer, monkeypatch
     assert len(observer.map("runs of job")) == 1
 
 
-def test_script(example):
+def test_script_processes_share_counter(example):
     site = example("script")
     first, second = site.start("python"), site.start("python")
-    site.meet(2)
+    site.wait_for_members(2)
     with site.replacing():
         first.kill()
         third = site.start("python")
     site.stop(second, third)
     steps, printed = site.observer.counter("steps").value, site.log.count(" steps by ")
-    assert steps - printed in (-1, 0, 1), "the first was killed before it could print or send one"
+    assert steps - printed in (-1, 0, 1), "only the step interrupted by the kill may differ"
 
 
-def test_trio_service(example, ports):
+def test_trio_service_shares_counter_across_restart(example, ports):
     site = example("trio_service")
     first, second = [site.start("python", port=port) for port in ports]
-    site.meet(2)
+    site.wait_for_members(2)
     visit(ports, 5)
-    site.counts("visitors", 10)
+    site.wait_for_count("visitors", 10)
     with site.replacing():
         first.kill()
         first = site.start("python", port=ports[0])
     visit(ports, 5)
-    site.counts("visitors", 20)
+    site.wait_for_count("visitors", 20)
     site.stop(first, second)
 
 
 def visit(ports, times):
     for port in ports * times:
-        with socket.create_connection(("127.0.0.1", port), PATIENCE) as visitor:
+        with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_SECONDS) as visitor:
             assert b"visitor" in visitor.makefile("rb").read()

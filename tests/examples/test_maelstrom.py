@@ -1,8 +1,8 @@
-"""Plays the workloads of Maelstrom with the nodes of the example, and applies its published checks.
+"""Runs Maelstrom's workloads against the example nodes and applies its published checks.
 
-This is not Maelstrom. Messages and operations are those of `doc/protocol.md`, `doc/workloads.md`
-and `src/maelstrom/workload` in https://github.com/jepsen-io/maelstrom. The checks are written after
-its `pn_counter.clj`, and after `set-full` in `checker.clj` of https://github.com/jepsen-io/jepsen.
+Maelstrom itself is not run. The messages follow `doc/protocol.md`, `doc/workloads.md`
+and `src/maelstrom/workload` in https://github.com/jepsen-io/maelstrom. The checks are modeled on
+its `pn_counter.clj`, and on `set-full` in `checker.clj` of https://github.com/jepsen-io/jepsen.
 """
 
 import json
@@ -15,32 +15,34 @@ from subprocess import PIPE
 import pytest
 import trio
 
-from tests.examples.example import EXAMPLES, PATIENCE
+from tests.examples.example import EXAMPLES, WAIT_TIMEOUT_SECONDS
 
 NODES = ["n0", "n1", "n2"]
 LATENCY = 0.01
-"""The most seconds that a message takes."""
+"""Maximum message latency, in seconds."""
 TIMEOUT = 5
-"""Seconds after which a client gives up. Then its change may have happened, or may still happen."""
+"""Client timeout in seconds. A write that timed out may have been applied, or may be later."""
 OPERATIONS = 40
-"""The changes and reads of each client, one after the other."""
+"""Number of sequential reads and writes per client."""
 PARTITIONS = 3
 
 
 @dataclass
 class Operation:
-    """What one client asked a node for, and when."""
+    """One client request, with its start and end times."""
 
     began: float
     added: int | None = None
     read: int | set[int] | None = None
     ended: float | None = None
-    """When the answer came, if it did."""
+    """The time of the response, or None if the request timed out."""
 
 
 def lost(history, _final):
-    """The elements that `set-full` calls lost: a read lacks them that began after they were known,
-    and no later one has them. An element is known once its change, or a read of it, is answered.
+    """Return the elements that `set-full` considers lost.
+
+    An element is known once its write is acknowledged or a read returns it. It is lost if a read
+    that starts after that point misses it, and no later read returns it.
     """
     found = []
     reads = [each for each in history if each.read is not None]
@@ -54,7 +56,10 @@ def lost(history, _final):
 
 
 def impossible(history, final):
-    """The final reads that are not the sum of all answered changes and any of the unanswered."""
+    """Return the final reads that differ from every possible sum.
+
+    A possible sum includes all acknowledged writes and any subset of the unacknowledged writes.
+    """
     changes = [each for each in history if each.added is not None]
     sums = {sum(each.added for each in changes if each.ended is not None)}
     for each in changes:
@@ -69,7 +74,7 @@ WORKLOADS = {
     "g-counter": ("add", "delta", "value", impossible),
     "pn-counter": ("add", "delta", "value", impossible),
 }
-"""The request that changes a value, its field, the field of the answer to a read, and the check."""
+"""For each workload: the write request type, its field, the read response field and the check."""
 
 
 class Network:
@@ -77,7 +82,7 @@ class Network:
 
     def __init__(self, workload, random, nursery):
         self.minority = []
-        """The nodes that a partition cuts off from the others. Clients reach all."""
+        """The nodes that are partitioned from the others. Clients can reach all nodes."""
         self._workload, self._random, self._nursery = workload, random, nursery
         self._inputs = {}
         self._numbers = count(1)
@@ -94,11 +99,11 @@ class Network:
             assert await self.ask(name, "init", node_id=name, node_ids=NODES) == {}
 
     async def ask(self, node, kind, **fields):
-        """What the answer says besides its type."""
+        """Send a request, check the response type, and return the other response fields."""
         number = next(self._numbers)
         self._waiting[number], answer = trio.open_memory_channel(1)
         body = {"type": kind, "msg_id": number, **fields}
-        await self._carry({"src": "c1", "dest": node, "body": body})
+        await self._deliver({"src": "c1", "dest": node, "body": body})
         body = await answer.receive()
         assert body.pop("type") == f"{kind}_ok"
         return body
@@ -108,9 +113,9 @@ class Network:
         async for part in output:
             *lines, rest = (rest + part).split(b"\n")
             for line in lines:
-                self._nursery.start_soon(self._carry, json.loads(line))
+                self._nursery.start_soon(self._deliver, json.loads(line))
 
-    async def _carry(self, message):
+    async def _deliver(self, message):
         await trio.sleep(self._random.uniform(0, LATENCY))
         source, to, body = message["src"], message["dest"], message["body"]
         if to not in NODES:
@@ -121,10 +126,8 @@ class Network:
                 await stream.send_all(json.dumps(message).encode() + b"\n")
 
 
-async def play(workload, seconds):
-    """Let a client at each node change and read the value while the network is cut here and there.
-    Then it heals, and the final reads of all nodes have to be right.
-    """
+async def run_workload(workload, seconds):
+    """Run one client per node under changing partitions, then heal and check the final reads."""
     random = Random(workload)
     history = []
     kind, field, key, check = WORKLOADS[workload]
@@ -164,7 +167,8 @@ async def play(workload, seconds):
                 network.minority = random.sample(NODES, len(NODES) // 2)
                 await trio.sleep(seconds / PARTITIONS)
         network.minority = []
-        with trio.move_on_after(PATIENCE):  # Maelstrom waits ten seconds, and reads once
+        # Poll until the nodes converge. Maelstrom instead waits ten seconds and reads once.
+        with trio.move_on_after(WAIT_TIMEOUT_SECONDS):
             while True:
                 final = [await operate(node, changes=False) for node in NODES]
                 wrong = check(history, final)
@@ -173,16 +177,16 @@ async def play(workload, seconds):
                     break
         nursery.cancel_scope.cancel()
     assert not wrong
-    assert agree, "the check of sets looks at the last read only"
+    assert agree, "the nodes did not converge (the set check covers only the last read)"
 
 
 @pytest.mark.parametrize("seconds", [1.5, pytest.param(30, marks=pytest.mark.long)])
 @pytest.mark.parametrize("workload", WORKLOADS)
-async def test_the_nodes_pass_the_checks(workload, seconds):
-    await play(workload, seconds)
+async def test_nodes_pass_workload_checks(workload, seconds):
+    await run_workload(workload, seconds)
 
 
-def test_an_element_is_lost_if_it_was_known_and_is_not_read_any_more():
+def test_set_check_reports_known_element_that_disappears():
     answered, unanswered = Operation(1, added=7, ended=3), Operation(1, added=7)
     with_it, without = Operation(4, read={7}, ended=5), Operation(6, read=set(), ended=7)
     assert lost([answered, without], []) == lost([unanswered, with_it, without], []) == [7]
@@ -191,6 +195,6 @@ def test_an_element_is_lost_if_it_was_known_and_is_not_read_any_more():
     assert lost([answered, without, Operation(8, read={7}, ended=9)], []) == []
 
 
-def test_a_counter_may_have_what_was_not_answered():
+def test_counter_check_allows_unacknowledged_writes():
     history = [Operation(1, added=3, ended=2), Operation(1, added=-5), Operation(1, added=1)]
     assert impossible(history, [3, -2, 4, -1, 0, None]) == [0, None]

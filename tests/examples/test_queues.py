@@ -1,4 +1,4 @@
-"""A cluster beside a real RabbitMQ: no message is lost when either of them restarts."""
+"""The bridge to a real RabbitMQ loses no messages when the broker or the leader is killed."""
 
 import os
 import shutil
@@ -10,27 +10,29 @@ from contextlib import ExitStack, contextmanager, suppress
 import kombu
 import pytest
 
-from tests.examples.example import PATIENCE
+from tests.examples.example import WAIT_TIMEOUT_SECONDS
 from tests.node.waiting import until
 
 pytestmark = pytest.mark.needs("rabbitmq-server")
 
-# Debian's command for the system's service changes the user; this is what it calls.
-PLACES = f"/usr/lib/rabbitmq/bin{os.pathsep}{os.environ['PATH']}"
+# Debian's wrapper script switches to the service user, so prefer the executable that it calls.
+BROKER_PATH = f"/usr/lib/rabbitmq/bin{os.pathsep}{os.environ['PATH']}"
 
 
 class Broker:
-    """A RabbitMQ with a folder, ports and a port mapper of its own, all on loopback."""
+    """A RabbitMQ server with its own directory, ports and port mapper, all on loopback."""
 
-    def __init__(self, folder):
+    def __init__(self, directory):
         with ExitStack() as stack:
             free = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
             port, between_nodes, mapper = [str(each.getsockname()[1]) for each in free]
         self.url = f"amqp://127.0.0.1:{port}"
-        self._log = folder / "log"
+        self._log = directory / "log"
         self._env = os.environ | {
-            "HOME": str(folder),  # Erlang keeps a secret there
-            "RUNNING_UNDER_SYSTEMD": "1",  # else a shell stays between this process and the broker
+            # Erlang stores its cookie in the home directory.
+            "HOME": str(directory),
+            # Without this, a shell remains between this process and the broker.
+            "RUNNING_UNDER_SYSTEMD": "1",
             "ERL_EPMD_ADDRESS": "127.0.0.1",
             "ERL_EPMD_PORT": mapper,
             "RABBITMQ_NODENAME": "test@localhost",
@@ -38,27 +40,28 @@ class Broker:
             "RABBITMQ_NODE_PORT": port,
             "RABBITMQ_DIST_PORT": between_nodes,
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
-            "RABBITMQ_MNESIA_BASE": str(folder / "data"),
-            "RABBITMQ_LOG_BASE": str(folder),
+            "RABBITMQ_MNESIA_BASE": str(directory / "data"),
+            "RABBITMQ_LOG_BASE": str(directory),
             "RABBITMQ_LOGS": "-",
-            "RABBITMQ_CONF_ENV_FILE": str(folder / "none"),
-            "RABBITMQ_CONFIG_FILE": str(folder / "none"),
-            "RABBITMQ_ENABLED_PLUGINS_FILE": str(folder / "none"),
+            "RABBITMQ_CONF_ENV_FILE": str(directory / "none"),
+            "RABBITMQ_CONFIG_FILE": str(directory / "none"),
+            "RABBITMQ_ENABLED_PLUGINS_FILE": str(directory / "none"),
         }
         self._mapper = subprocess.Popen(["epmd"], env=self._env)
-        until(lambda: listens(int(mapper)))  # or the broker starts one that outlives it
+        # Otherwise the broker starts its own port mapper, which would outlive the test.
+        until(lambda: listens(int(mapper)))
         self.start()
 
     def start(self):
-        """It answers some seconds later."""
+        """Start the broker. It begins accepting connections a few seconds later."""
         with self._log.open("a") as log:
             self._process = subprocess.Popen(
-                [shutil.which("rabbitmq-server", path=PLACES)],
+                [shutil.which("rabbitmq-server", path=BROKER_PATH)],
                 env=self._env, stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
 
     def freeze(self):
-        """It takes in nothing more, and its connections stay."""
+        """Pause the broker while its connections stay open."""
         os.killpg(self._process.pid, signal.SIGSTOP)
 
     def kill(self):
@@ -72,15 +75,15 @@ class Broker:
 
     @contextmanager
     def connected(self):
-        """A connection, as soon as it answers."""
+        """Yield a connection as soon as the broker accepts it."""
         with kombu.Connection(self.url) as connection:
 
-            def answers():
+            def try_connect():
                 assert self._process.poll() is None, self._log.read_text("utf-8")
                 with suppress(*connection.connection_errors):
                     return connection.connect()
 
-            until(answers, PATIENCE)
+            until(try_connect, WAIT_TIMEOUT_SECONDS)
             yield connection
 
 
@@ -97,29 +100,30 @@ def broker(tmp_path_factory, monkeypatch):
     made.close()
 
 
-def test_no_message_is_lost_when_the_broker_and_the_leader_are_killed(broker, example):
+def test_bridge_loses_no_message_when_broker_and_leader_are_killed(broker, example):
     site = example("message_queues")
-    heard = site.observer.broadcasts("from the queue")
+    broadcasts = site.observer.broadcasts("from the queue")
     published, early, late = [
         {f"{kind} {number}" for number in range(count)}
         for kind, count in (("in", 150), ("early", 20), ("late", 20))
     ]
-    processes, told = {}, set()
+    processes, received = {}, set()
 
     def start(*words):
         before = site.alive
         process = site.start("python", *words)
-        until(lambda: site.alive - before, PATIENCE)
+        until(lambda: site.alive - before, WAIT_TIMEOUT_SECONDS)
         (address,) = site.alive - before
         processes[address] = process
 
-    def hear(number):
-        """Return when the cluster was told so many more messages."""
-        wanted = len(told) + number
-        while len(told) < wanted:
-            told.add(heard.get(timeout=PATIENCE).payload)
+    def receive(number):
+        """Wait until the cluster has received `number` more messages."""
+        wanted = len(received) + number
+        while len(received) < wanted:
+            received.add(broadcasts.get(timeout=WAIT_TIMEOUT_SECONDS).payload)
 
-    start(*early)  # before the broker answers
+    # The broker is not accepting connections yet.
+    start(*early)
     with broker.connected() as connection:
         channel = connection.channel()
         kombu.Queue("to-cluster", channel=channel).declare()
@@ -128,22 +132,23 @@ def test_no_message_is_lost_when_the_broker_and_the_leader_are_killed(broker, ex
             connection.Producer(channel).publish(word, routing_key="to-cluster")
         channel.tx_commit()
 
-    hear(50)
+    receive(50)
     broker.freeze()
     start(*late)
-    until(lambda: late <= {*site.observer.map("to the queue").values()})  # none is confirmed
+    # The frozen broker confirms nothing, so all late messages stay pending.
+    until(lambda: late <= {*site.observer.map("to the queue").values()})
     broker.kill()
     broker.start()
-    hear(50)
+    receive(50)
     processes.pop(site.observer.leader("message queues").address).kill()
-    hear(len(published) - len(told))
-    assert told == published
+    receive(len(published) - len(received))
+    assert received == published
 
     arrived = set()
     with broker.connected() as connection, connection.SimpleQueue("from-cluster") as queue:
         while arrived != early | late:
-            arrived.add(queue.get(timeout=PATIENCE).body)
+            arrived.add(queue.get(timeout=WAIT_TIMEOUT_SECONDS).body)
     until(lambda: not site.observer.map("to the queue"))
     (other,) = processes.values()
     other.terminate()
-    assert other.wait(PATIENCE) == 0, site.log
+    assert other.wait(WAIT_TIMEOUT_SECONDS) == 0, site.log

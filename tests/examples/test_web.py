@@ -1,4 +1,4 @@
-"""Web applications: requests count together, also when workers are killed or replaced."""
+"""The web examples share their state across workers, even when workers are killed or replaced."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from websockets.sync.client import connect
 from wsproto import ConnectionType, WSConnection
 from wsproto.events import Request, TextMessage
 
-from tests.examples.example import PATIENCE, children
+from tests.examples.example import WAIT_TIMEOUT_SECONDS, children
 from tests.node.waiting import until
 
 
@@ -26,58 +26,58 @@ def port(ports):
 
 
 def request(port, times):
-    """Count some requests, each over a connection of its own, and return the last answer."""
+    """Send `times` POST requests on separate connections, and return the last response."""
     for _ in range(times):
-        with urlopen(f"http://127.0.0.1:{port}/", b"", timeout=PATIENCE) as answer:
-            said = json.load(answer)
-    return said
+        with urlopen(f"http://127.0.0.1:{port}/", b"", timeout=WAIT_TIMEOUT_SECONDS) as response:
+            result = json.load(response)
+    return result
 
 
 def is_served(port):
     try:
-        urlopen(f"http://127.0.0.1:{port}/", timeout=PATIENCE).close()
+        urlopen(f"http://127.0.0.1:{port}/", timeout=WAIT_TIMEOUT_SECONDS).close()
     except URLError:
         return False
     return True
 
 
-def test_fastapi_under_uvicorn(example, port):
+def test_fastapi_counter_survives_killed_uvicorn_worker(example, port):
     site = example("fastapi_app")
     server = site.start("uvicorn", "--workers", "2", "--port", str(port))
-    site.meet(2)
-    until(lambda: is_served(port), PATIENCE)
+    site.wait_for_members(2)
+    until(lambda: is_served(port), WAIT_TIMEOUT_SECONDS)
     request(port, 10)
-    site.counts("requests", 10)
+    site.wait_for_count("requests", 10)
     with site.replacing():
         os.kill(children(server)[0], signal.SIGKILL)
     assert len(request(port, 10)["workers"]) == 3
-    site.counts("requests", 20)
+    site.wait_for_count("requests", 20)
     site.stop(server)
 
 
 @contextmanager
 def web_socket(port, path):
-    """The objects that an open web socket tells."""
-    with socket.create_connection(("127.0.0.1", port), PATIENCE) as connection:
+    """Open a WebSocket and yield an iterator over its JSON messages."""
+    with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_SECONDS) as connection:
         protocol = WSConnection(ConnectionType.CLIENT)
         connection.sendall(protocol.send(Request(host="127.0.0.1", target=path)))
 
-        def told():
+        def messages():
             while data := connection.recv(65536):
                 protocol.receive_data(data)
                 for event in protocol.events():
                     if isinstance(event, TextMessage):
                         yield json.loads(event.data)
 
-        yield told()
+        yield messages()
 
 
 @pytest.mark.long
-def test_who_is_online(example, ports):
+def test_presence_page_tracks_users_across_workers(example, ports):
     site = example("who_is_online")
     first, second = [site.start("uvicorn", "--workers", "1", "--port", f"{port}") for port in ports]
-    site.meet(2)
-    until(lambda: all(map(is_served, ports)), PATIENCE)
+    site.wait_for_members(2)
+    until(lambda: all(map(is_served, ports)), WAIT_TIMEOUT_SECONDS)
     with web_socket(ports[0], "/online/ann") as ann:
         assert next(ann) == {"user": "ann", "here": True}
         with web_socket(ports[1], "/online/bob") as bob:
@@ -89,89 +89,102 @@ def test_who_is_online(example, ports):
         with web_socket(ports[1], "/online/eve") as eve:
             assert next(ann) == {"user": "eve", "here": True}
             here = {}
-            while here != {"ann": True, "eve": True}:  # she may still see bob go
+            # The new client may still receive bob's departure.
+            while here != {"ann": True, "eve": True}:
                 change = next(eve)
                 here[change["user"]] = change["here"]
                 here = {user: True for user, there in here.items() if there}
             first.kill()
             assert next(eve) == {"user": "ann", "here": False}
     first = site.start("uvicorn", "--workers", "1", "--port", f"{ports[0]}")
-    site.meet(2)
+    site.wait_for_members(2)
     site.stop(first, second, by=signal.SIGINT)
 
 
-def test_flask_under_gunicorn_with_preload(example, port):
+def test_flask_counter_survives_killed_preloaded_worker(example, port):
     site = example("flask_app")
     server = site.start("gunicorn", "--workers", "2", "--bind", f"127.0.0.1:{port}")
-    site.meet(3)  # the first process has loaded the application, too
+    # With `--preload`, the master process is a member too.
+    site.wait_for_members(3)
     request(port, 10)
-    site.counts("requests", 10)
+    site.wait_for_count("requests", 10)
     with site.replacing():
         os.kill(children(server)[0], signal.SIGKILL)
     assert len(request(port, 10)["workers"]) == 4
-    site.counts("requests", 20)
+    site.wait_for_count("requests", 20)
     site.stop(server)
 
 
-def test_django_under_gunicorn_with_threads(example, port):
+def test_django_counter_survives_gunicorn_reload(example, port):
     site = example("django_site")
     server = site.start("gunicorn", "--workers=1", "--threads=4", f"--bind=127.0.0.1:{port}")
-    site.meet(1)
+    site.wait_for_members(1)
     request(port, 10)
-    site.counts("requests", 10)
+    site.wait_for_count("requests", 10)
     with site.replacing():
-        server.send_signal(signal.SIGHUP)  # gunicorn starts a new worker, and ends the other one
+        # On SIGHUP, gunicorn starts a new worker and stops the old worker.
+        server.send_signal(signal.SIGHUP)
     request(port, 10)
-    site.counts("requests", 20)
+    site.wait_for_count("requests", 20)
     site.stop(server)
 
 
 @pytest.mark.long
-def test_django_with_its_reloader_and_beside_commands(example, port):
+def test_django_counter_survives_reloader_and_management_command(example, port):
     site = example("django_site")
     server = site.start("python examples/django_site.py", str(port))
-    site.meet(2)  # one looks for changes, the other serves
-    until(lambda: is_served(port), PATIENCE)
+    # One process is the reloader, and the other serves requests.
+    site.wait_for_members(2)
+    until(lambda: is_served(port), WAIT_TIMEOUT_SECONDS)
     request(port, 10)
     subprocess.run([sys.executable, site.file, "check"], check=True, capture_output=True)
-    site.counts("requests", 10)
+    site.wait_for_count("requests", 10)
     with site.replacing():
         os.utime(site.file, (time.time() + 9,) * 2)
-    until(lambda: is_served(port), PATIENCE)
+    until(lambda: is_served(port), WAIT_TIMEOUT_SECONDS)
     request(port, 10)
-    site.counts("requests", 20)
+    site.wait_for_count("requests", 20)
     site.stop(server, by=signal.SIGINT)
 
 
-def test_channels_under_two_servers(example, ports):
+def test_chat_delivers_messages_across_two_servers(example, ports):
     site = example("channels_chat")
     servers = [site.start("uvicorn", port=port) for port in ports]
-    until(lambda: all(is_open(port) for port in ports), PATIENCE)
+    until(lambda: all(is_open(port) for port in ports), WAIT_TIMEOUT_SECONDS)
     with ExitStack() as stack:
         urls = [f"ws://127.0.0.1:{port}/{room}" for room in ("tea", "coffee") for port in ports]
         here, there, *elsewhere = (stack.enter_context(connect(url)) for url in urls)
-        site.meet(2)  # each became a member when its first visitor came
+        # Each server joined the cluster when its first client connected.
+        site.wait_for_members(2)
         for number, visitor in enumerate([here, there] * 3):
             what = {"from": number, "text": "x" * 10 * number**5}
             visitor.send(json.dumps(what))
-            assert json.loads(here.recv(PATIENCE)) == json.loads(there.recv(PATIENCE)) == what
+            assert (
+                json.loads(here.recv(WAIT_TIMEOUT_SECONDS))
+                == json.loads(there.recv(WAIT_TIMEOUT_SECONDS))
+                == what
+            )
         announce(ports[1], "tea", "the kettle boils")
-        assert here.recv(PATIENCE) == there.recv(PATIENCE) == '"the kettle boils"'
+        assert (
+            here.recv(WAIT_TIMEOUT_SECONDS)
+            == there.recv(WAIT_TIMEOUT_SECONDS)
+            == '"the kettle boils"'
+        )
         announce(ports[1], "coffee", "no other room heard this")
         for visitor in elsewhere:
-            assert visitor.recv(PATIENCE) == '"no other room heard this"'
+            assert visitor.recv(WAIT_TIMEOUT_SECONDS) == '"no other room heard this"'
         servers[0].kill()
         there.send('"still here"')
-        assert there.recv(PATIENCE) == '"still here"'
+        assert there.recv(WAIT_TIMEOUT_SECONDS) == '"still here"'
     servers[1].send_signal(signal.SIGTERM)
-    servers[1].wait(PATIENCE)
-    site.meet(0)
+    servers[1].wait(WAIT_TIMEOUT_SECONDS)
+    site.wait_for_members(0)
 
 
 def announce(port, room, what):
     body = json.dumps(what).encode()
-    with urlopen(f"http://127.0.0.1:{port}/{room}", body, timeout=PATIENCE) as answer:
-        assert json.load(answer) == {"said": what}
+    with urlopen(f"http://127.0.0.1:{port}/{room}", body, timeout=WAIT_TIMEOUT_SECONDS) as response:
+        assert json.load(response) == {"said": what}
 
 
 def is_open(port):
