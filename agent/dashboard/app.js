@@ -82,7 +82,7 @@ class App extends Component {
     const [agreement, { services }] = await Promise.all([read("v1/dashboard/agreement"), read("v1/services")]);
     const running = agreement.holding.length + agreement.lacking.length;
     this.setState(({ history }) => ({
-      agreement, services, history: [...history, agreement.holding.length / running].slice(-LOOKS),
+      agreement, services, history: [...history, agreement.holding.length / running].slice(-HISTORY_LENGTH),
     }));
   });
 

@@ -77,7 +77,7 @@ export function Graph({ me, members, unreached, onOpen }) {
   const margin = 20 + 9 * Math.min(22, others.length > MAX_LABELS ? 0 : longest); // Space for the labels.
   const halfWidth = OUTER_RADIUS + (crowded ? margin : Math.max(80, margin));
   const halfHeight = OUTER_RADIUS + (crowded ? margin : 28);
-  return html`<svg class="graph" viewBox="${-aside} ${-above} ${2 * halfWidth} ${2 * halfHeight}" role="group" onKeyDown=${moveFocus}
+  return html`<svg class="graph" viewBox="${-halfWidth} ${-halfHeight} ${2 * halfWidth} ${2 * halfHeight}" role="group" onKeyDown=${moveFocus}
     aria-label="Round-trip times from ${me} to the other members">
     <defs>
       <marker id="head" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" markerHeight="7" orient="auto">
@@ -87,7 +87,7 @@ export function Graph({ me, members, unreached, onOpen }) {
     ${steps.map((power) => {
       const distance = radius(10 ** power / 1000, rings);
       return html`<g class="ring" key=${power}>
-        <circle r=${distance} /><text y=${-far - 3}>${formatRtt(10 ** power / 1000)}</text>
+        <circle r=${distance} /><text y=${-distance - 3}>${formatRtt(10 ** power / 1000)}</text>
       </g>`;
     })}
     ${others.map((member) => {

@@ -73,7 +73,7 @@ function buildRequest({ path, type }, operation, json) {
 }
 
 const Amount = () => html`<input name="amount" required inputmode="numeric" pattern="[0-9]+"
-  defaultValue="1" size="8" aria-label="Amount" title="an integer" />`;
+  defaultValue="1" size="8" aria-label="Amount" title="a non-negative integer" />`;
 
 function Counter({ page, name, change, send, others }) {
   const transfer = ({ amount, to }) =>

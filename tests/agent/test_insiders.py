@@ -23,7 +23,7 @@ from coterie.node.key_derivation import new_secret
 from coterie.sim.environment.wiretap import said
 from tests.agent import recording
 from tests.agent.recording import Member, Relay
-from tests.forked_agents import started_anew
+from tests.forked_agents import start_unforked
 from tests.node.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -121,7 +121,7 @@ def test_cloned_hosts_never_reuse_a_nonce_for_different_plaintexts(tmp_path, mon
     try:
         a.start()
         sent = []
-        monkeypatch.setattr(recording, "started", started_anew)
+        monkeypatch.setattr(recording, "started", start_unforked)
         monkeypatch.setattr(demo.subprocess, "Popen", ClonedAgentProcess)
         for _ in range(2):
             before = len(relay.recorded)

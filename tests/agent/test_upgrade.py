@@ -21,7 +21,7 @@ from coterie.cli.command import main
 from coterie.cli.demo.cluster import Agent, Cluster
 from coterie.node.key_derivation import new_secret
 from tests.deploy.container import ROOT
-from tests.forked_agents import started_anew
+from tests.forked_agents import start_unforked
 from tests.node.waiting import until
 
 NEXT = {
@@ -118,7 +118,7 @@ def release_without_keyring(tmp_path: Path) -> Path:
 @pytest.fixture
 def agents(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Agent]]:
     # A forked agent would ignore PYTHONPATH and run this release.
-    monkeypatch.setattr("coterie.cli.demo.cluster.started", started_anew)
+    monkeypatch.setattr("coterie.cli.demo.cluster.started", start_unforked)
     cluster = Cluster("abc")
     try:
         yield cluster.agents

@@ -202,7 +202,7 @@ def test_unhealthy_service_appears_in_headline(tab, agents):
 @pytest.mark.parametrize("width", [400, 1400])
 @pytest.mark.parametrize("theme", ["light", "dark"])
 def test_placeholders_fit_their_fields(tab, width, theme):
-    tab.show(width, 900, theme)
+    tab.set_viewport(width, 900, theme)
     clipped = """[...document.querySelectorAll("main input[placeholder]")].filter((field) => {
         const style = getComputedStyle(field);
         const pen = document.createElement("canvas").getContext("2d");
