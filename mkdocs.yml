@@ -30,12 +30,13 @@ plugins:
             filters:
               - "!^_"
               # Members of nodes, subscriptions and values that only coterie itself uses.
-              - "!^(also_tell|in_forked_child|open_value|stop|subscribe_all|wait_for_end)$"
+              - "!^(START|also_tell|in_forked_child|open_value|stop|subscribe_all|wait_for_end)$"
               - "!^(door|news|poll_or_call)$"
               - "!^(INSIDE|KIND|NAME|STAMPED|check_key|check_payload|check_stamp|checked|forget)$"
               - "!^(leaf_type|over|stands|taken_back|visible)$"
             group_by_category: false
             inherited_members: true
+            members_order: source
             merge_init_into_class: true
             separate_signature: true
             show_if_no_docstring: false

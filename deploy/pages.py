@@ -39,7 +39,8 @@ API_TOPICS = {
         " MemberRecovered MemberLeft MemberUpdated NameConflict"
     },
     "Messaging": {
-        "node": "BroadcastReader UserEvent UserEventsLost Question Answers QueryAnswered where Where"
+        "node": "BroadcastReader UserEvent UserEventsLost Question Answers QueryAnswered where"
+        " Where"
     },
     "Coordination": {"node": "Term OwnerChanged Presence Arrived Departed Limiter ExactLimiter"},
     "Caches and shards": {"node": "Cache ShardedMap"},
@@ -72,7 +73,12 @@ API_TOPICS = {
 PUBLIC_PACKAGES = ["node", "crdt", "gossip", "sim", "sim.app", "adapters"]
 """Packages whose every export must appear in `API_TOPICS`."""
 
-INTERNAL_MEMBERS = {"ShardedMap": "write|remove|fetch|listed|here"}
+INTERNAL_MEMBERS = {
+    "BroadcastReader": "door|news|ready|poll_or_call",
+    "Guarded": "open",
+    "Cache": "invalidate_name|land|take_off",
+    "ShardedMap": "write|remove|fetch|listed|here",
+}
 """Methods to hide in one class only. The filters in mkdocs.yml apply to all classes."""
 
 STYLE = """

@@ -31,7 +31,7 @@ PACKAGES = (
     "examples",
     "coterie",
 )
-PLACEHOLDER_FILES = {"crdt/NEW.py", "manage.py", "settings.py", "/openapi.json"}
+PLACEHOLDER_FILES = {"crdt/NEW.py", "manage.py", "settings.py", "test_cart.py", "/openapi.json"}
 SQLITE_MESSAGES = {"file is not a database", "disk image is malformed"}
 INTERNAL_NAMES = {"START", "OWNER", "open_value", "subscribe_all", "also_tell", "stop"} | {
     "wait_for_end", "in_forked_child",
@@ -157,6 +157,8 @@ def test_documented_subcommands_and_flags_exist(capsys):
         for line in re.findall(r"\$ (coterie .*)", text):
             # The words after "--" belong to another command.
             words = re.split(" # | -- ", line)[0].split()
+            if words[1] == "--agent":
+                del words[1:3]
             name = " ".join(words[1:3] if words[1] in ("sim", "token", "checks") else words[1:2])
             named.update((name, flag) for flag in ["", *re.findall(r"--[a-z-]+", " ".join(words))])
     assert len(named) > 10
