@@ -1,8 +1,8 @@
-# An agent in a container; docs/deploying.md says how to run it.
+# The container image of the agent. See docs/deploying.md.
 FROM python:3.13-slim AS build
 WORKDIR /source
 COPY . .
-# The versions that the tests ran with. Their hashes are left out: they would be asked of coterie too.
+# Pin the tested versions, but without hashes, because pip would then require one for coterie too.
 RUN sed -n 's/^\([a-z].*==[^ ]*\).*/\1/p' requirements.lock > versions \
     && python -m venv /opt/coterie \
     && /opt/coterie/bin/pip install --no-cache-dir --constraint versions '.[all]' \
@@ -10,7 +10,7 @@ RUN sed -n 's/^\([a-z].*==[^ ]*\).*/\1/p' requirements.lock > versions \
 
 FROM python:3.13-slim
 COPY --from=build /opt/coterie /opt/coterie
-# The number is given, so that Kubernetes can tell that it is not root.
+# Use a numeric user id, so that Kubernetes can verify that the user is not root.
 RUN useradd --uid 7847 --home-dir /var/lib/coterie --shell /usr/sbin/nologin coterie \
     && install --directory --mode 700 --owner coterie --group coterie /var/lib/coterie
 USER 7847

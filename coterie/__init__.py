@@ -2,9 +2,13 @@
 
     from coterie import Config, Node  # or BlockingNode, AsyncioNode
 
-`coterie.node` has the rest of a member, `coterie.crdt` values that merge, `coterie.sim` whole
-clusters in virtual time, `coterie.adapters` back ends for web frameworks, `coterie.gossip` the
-protocol. Each is loaded when it is first used.
+The packages are imported on first use:
+
+* `coterie.node`: the rest of the node API.
+* `coterie.crdt`: the replicated data types.
+* `coterie.sim`: the deterministic cluster simulator.
+* `coterie.adapters`: backends for web frameworks.
+* `coterie.gossip`: the sans-I/O protocol.
 """
 
 import os
@@ -13,16 +17,17 @@ __all__ = ["AsyncioNode", "BlockingNode", "Config", "Node"]
 
 __version__ = "0.4.0.dev0"
 
-if os.path.exists(os.path.join(__path__[0], "README.md")):  # a checkout: no wheel has that file
+if os.path.exists(os.path.join(__path__[0], "CHECKOUT")):
     __path__.insert(0, os.path.dirname(os.path.realpath(__path__[0])))
 
-TYPE_CHECKING = False  # type checkers know the name; `typing` takes longer to load than all of this
+# Type checkers recognize this name, and importing `typing` would dominate the import time.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from coterie.node import AsyncioNode, BlockingNode, Config, Node
 else:
 
     def __getattr__(name: str) -> object:
-        """A package, or what `__all__` names, loaded when it is first used."""
+        """Import and return a subpackage, or a class listed in `__all__`."""
         places = {
             "Node": "node.node",
             "Config": "node.config",
@@ -38,7 +43,8 @@ else:
             return getattr(module, name) if name in places else module
         except ModuleNotFoundError as error:
             if not (error.name or "").startswith("coterie."):
-                raise  # a dependency is missing
+                # A third-party dependency is missing.
+                raise
             raise ImportError(
                 f"coterie is only partly installed: {error.name} is missing;"
                 " try: pip install --force-reinstall coterie"

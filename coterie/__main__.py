@@ -1,4 +1,4 @@
-"""The command `coterie`, also as `python -m coterie`."""
+"""The entry point of the `coterie` command and of `python -m coterie`."""
 
 import os
 import signal
@@ -6,28 +6,31 @@ import sys
 
 
 def main() -> int:
-    """Load the command and run it."""
+    """Import the command-line interface and run it."""
     if sys.argv[1:2] == ["agent"]:
-        # Loading takes a moment, in which Python ends with a traceback at SIGINT, and process 1 of
-        # a container never sees SIGTERM. Held back, they wait for `agent/process/signals.py`.
+        # During the imports, SIGINT would end Python with a traceback, and process 1 of a container
+        # would never see SIGTERM. Block the signals until `agent/process/signals.py` handles them.
         held = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
         signal.pthread_sigmask(signal.SIG_BLOCK, held)
         for stream in range(3):
             try:
                 os.fstat(stream)
-            except OSError:  # closed, so that the next socket would be stderr to any library
+            # If a standard stream is closed, the next socket would take its descriptor.
+            except OSError:
                 os.open(os.devnull, os.O_RDWR)
     elif os.getpid() == 1:
-        attend_child()
+        fork_under_init()
     from coterie.cli.command import main as command
 
     return command()
 
 
-def attend_child() -> None:
-    """Return in a child, which runs the command, while this process 1 of a container passes on its
-    signals and ends with it. The kernel keeps from process 1 all signals that it has no handler
-    for, and it has to reap what others leave behind.
+def fork_under_init() -> None:
+    """Fork, and return in the child, which runs the command.
+
+    The parent is process 1 of a container. It forwards signals to the child, because the kernel
+    drops every signal for which process 1 has no handler. It also reaps orphans, and exits with the
+    child's status.
     """
     names = "TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "CHLD"
     awaited = {signal.Signals[f"SIG{name}"] for name in names}
@@ -37,15 +40,16 @@ def attend_child() -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, awaited)
         return
     while True:
-        news = signal.sigwaitinfo(awaited)
-        if news.si_signo != signal.SIGCHLD:
-            if news.si_code <= 0:  # a terminal sends its signals to the child too
-                os.kill(child, news.si_signo)
+        info = signal.sigwaitinfo(awaited)
+        if info.si_signo != signal.SIGCHLD:
+            # Signals from the terminal already reach the child.
+            if info.si_code <= 0:
+                os.kill(child, info.si_signo)
             continue
-        ended = None
-        while ended != 0:
-            ended, status = os.waitpid(-1, os.WNOHANG)
-            if ended == child:
+        reaped = None
+        while reaped != 0:
+            reaped, status = os.waitpid(-1, os.WNOHANG)
+            if reaped == child:
                 code = os.waitstatus_to_exitcode(status)
                 os._exit(code if code >= 0 else 128 - code)
 

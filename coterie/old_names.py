@@ -1,4 +1,4 @@
-"""Older programs import some modules under other names, and get the same modules."""
+"""Keeps the import paths of earlier releases working, as aliases of the current modules."""
 
 import sys
 from importlib import import_module
@@ -12,17 +12,18 @@ MOVED = {
     "coterie.node.grpc.stubs": "coterie.agent.grpc.stubs",
     "coterie.node.grpc.values": "coterie.agent.grpc.values",
 }
-"""Modules that are elsewhere now. `coterie.node` has them found. Clients are made from
-`node/grpc/coterie.proto`, so a link is left there."""
+"""The current path of each moved module. Importing `coterie.node` installs the finder. A link
+remains at `node/grpc/coterie.proto`, because users generate clients from that file.
+"""
 
 TOP_LEVEL = ("crdt", "gossip", "node", "sim")
-"""Packages that are within `coterie` now. `last_on_path/` has them found."""
+"""Former top-level packages. The stubs in `last_on_path/` install their finder."""
 
 LAST_ON_PATH = ("coterie", "last_on_path")
 
 
 class _Loader:
-    """Gives a module that has another name: a copy would have other classes."""
+    """Returns the existing module for an alias. A second copy would have distinct classes."""
 
     def create_module(self, spec: ModuleSpec) -> Any:
         module = import_module(MOVED.get(spec.name) or f"coterie.{spec.name}")
@@ -30,28 +31,31 @@ class _Loader:
         return module
 
     def exec_module(self, module: Any) -> None:
-        module.__spec__ = module.__spec__.loader_state  # importlib has set another
+        # Restore the module's own spec, which importlib has replaced.
+        module.__spec__ = module.__spec__.loader_state
 
-    def get_code(self, name: str) -> Any:  # for `python -m node.command`
+    # `python -m node.command` needs this method.
+    def get_code(self, name: str) -> Any:
         spec = import_module(MOVED.get(name) or MOVED.get(f"coterie.{name}") or f"coterie.{name}")
         return spec.__spec__.loader.get_code(spec.__name__)  # type: ignore[union-attr]
 
 
 class _Moved(_Loader):
-    """Finds the modules of `MOVED`."""
+    """Finds the modules in `MOVED`."""
 
     def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> ModuleSpec | None:
         return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
 
 
 class _TopLevel(_Loader):
-    """Finds `node` as `coterie.node`, unless another distribution or project has a `node`."""
+    """Resolves `node` to `coterie.node`, unless another distribution or project provides `node`."""
 
     def find_spec(self, name: str, _path: Any = None, target: Any = None) -> ModuleSpec | None:
         package, inner, _ = name.partition(".")
         if package not in TOP_LEVEL:
             return None
-        if inner:  # of the package that was imported under this name
+        # Resolve a submodule only if its package is the alias.
+        if inner:
             from importlib.util import find_spec
 
             ours = sys.modules.get(package) is sys.modules.get(f"coterie.{package}")
@@ -72,14 +76,14 @@ def _last_parts(path: str) -> tuple[str, ...]:
 
 
 def _has_python(spec: Any) -> bool:
-    """Whether a folder without `__init__.py` is a package: Python takes folders of data for one."""
+    """Return whether a namespace package contains Python files, unlike a data directory."""
     from pathlib import Path
 
     return any(next(Path(each).rglob("*.py"), None) for each in spec.submodule_search_locations)
 
 
 def find_top_level() -> None:
-    """Have `node`, `crdt`, `gossip` and `sim` found from now on."""
+    """Make `node`, `crdt`, `gossip` and `sim` importable as top-level packages."""
     if not any(type(finder) is _TopLevel for finder in sys.meta_path):
         sys.meta_path.insert(0, _TopLevel())
 

@@ -1,9 +1,8 @@
-"""Builds what a release consists of, into ``dist`` or another folder, and checks it: see
-docs/releasing.md.
+"""Builds and checks the release artifacts, in ``dist`` or a given directory.
 
-The wheel is built twice, from this tree and from the sdist, and both have to be equal: so the sdist
-is complete, and anyone can build the same wheel. Then it is installed without an index, from files
-alone, and the bill of materials lists what that took.
+The wheel is built twice, from this tree and from the sdist, and both builds must be identical. This
+shows that the sdist is complete and the build reproducible. The wheel is then installed from local
+files, and the bill of materials lists what that installed.
 """
 
 from __future__ import annotations
@@ -25,31 +24,29 @@ ROOT = Path(__file__).parent.parent
 VENDORED = ROOT / "agent" / "dashboard" / "vendor" / "README.md"
 
 CYCLONEDX = "cyclonedx-bom==9.0.0"
-"""What writes the bill of materials. It gets an environment of its own: nothing else needs it."""
+"""The tool that writes the bill of materials. It is installed in a separate environment."""
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> str:
-    """What a command prints; its errors are shown."""
+    """Run a command and return its standard output. Its standard error is not captured."""
     done = subprocess.run(command, cwd=cwd, check=True, stdout=subprocess.PIPE, text=True)
     return done.stdout.strip()
 
 
 def build(kind: str, source: Path, target: Path) -> Path:
-    """Build a ``wheel`` or an ``sdist`` of a source tree. Its files have the time of the last
-    commit, so that they are equal wherever it is built.
-    """
+    """Build a ``wheel`` or an ``sdist``, using the time of the last commit for reproducibility."""
     code = f"from hatchling.build import build_{kind} as b; import sys; print(b(sys.argv[1]))"
     return target / run(sys.executable, "-c", code, target, cwd=source).splitlines()[-1]
 
 
 def environment(folder: Path) -> Path:
-    """The Python of a new virtual environment."""
+    """Create a virtual environment and return the path of its interpreter."""
     venv.create(folder, with_pip=True)
     return folder / "bin" / "python"
 
 
 def complete(bill: Path) -> int:
-    """Add the libraries of the dashboard, which are files in the wheel; how many it has then."""
+    """Add the dashboard's vendored libraries to the bill of materials, and return its length."""
     content = json.loads(bill.read_text())
     parts = content["components"]
     if not {"trio", "msgpack", "starlette"} <= {part["name"].lower() for part in parts}:
@@ -63,7 +60,7 @@ def complete(bill: Path) -> int:
 
 
 def main(dist: Path) -> None:
-    """Fill a folder, or end with the command that failed."""
+    """Build the artifacts, or exit with the command that failed."""
     os.environ["SOURCE_DATE_EPOCH"] = run("git", "log", "-1", "--format=%ct")
     if changed := run("git", "status", "--short"):
         print(f"this is more than the last commit:\n{changed}", file=sys.stderr)

@@ -1,1 +1,1 @@
-"""The tests, a mirror of the packages that they test."""
+"""The tests. Their layout mirrors the source packages."""

@@ -1,10 +1,11 @@
-"""What the shape of the house asks of its source, read off the syntax trees.
+"""Checks the architecture rules on the syntax trees of the source.
 
-Each check yields violations as `path:line: sentence`; none of them imports the code that it judges,
-so a broken tree is reported rather than crashed on. Three promises hang on them: the protocol core
-can be simulated because it reaches for no clock, no randomness and no machine; the same seed gives
-the same run in every process because nothing follows the order of hashes; and a layer can be
-replaced because nobody above it is known to it.
+Each check yields violations as `path:line: message`. No check imports the code, so a broken tree is
+reported instead of raising. The rules protect three properties:
+
+* The protocol core can be simulated, because it uses no clock, randomness or operating system.
+* A seed gives the same run in every process, because nothing depends on hash order.
+* A layer can be replaced, because it does not import the layers above it.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ MAY_IMPORT = {
     "bench": frozenset({"crdt", "gossip", "node", "agent", "cli", "sim", "adapters"}),
     "tests": frozenset(PACKAGES),
 }
-WITHOUT_RINGS = frozenset({"node", "agent", "cli"})
-# Here only folders count, and not the files beside them: these know the folders that know them.
-FOLDERS_WITHOUT_RINGS = frozenset({"gossip", "sim"})
-# The folders inside `gossip`: which others each may import, beside the modules that are in none.
+ACYCLIC_PACKAGES = frozenset({"node", "agent", "cli"})
+# Only subpackages count here, because the top-level files and the subpackages import each other.
+ACYCLIC_SUBPACKAGES = frozenset({"gossip", "sim"})
+# The sibling subpackages that each subpackage of `gossip` may import.
 FOLDERS = {
     "wire": frozenset[str](),
     "members": frozenset({"wire"}),
@@ -44,47 +45,48 @@ FOLDERS = {
     "messaging": frozenset({"wire", "members"}),
     "coordination": frozenset({"wire", "members"}),
 }
-# Whole nodes on a simulated network: the one place of `sim` that knows `node`.
+# `sim/app` runs real nodes on a simulated network, so it is the only part of `sim` that imports
+# `node`.
 LAYER_EXCEPTIONS = frozenset({("sim/app/", "node")})
 
-# They use no private member of the others; `node/internal_api.py` has what they need of a node.
+# These packages use no private members of lower layers; `node/internal_api.py` serves them.
 OUTER = ("agent/", "cli/", "adapters/", "bench/", "sim/app/")
-# It measures the simulator without the parts that it takes out there.
+# This benchmark removes parts of the simulator in order to measure the rest.
 OUTER_EXCEPTIONS = frozenset({"bench/sim.py"})
 
 PURE = frozenset({"crdt", "gossip"})
-# A list of what is allowed, because a list of what is not would always miss one. Add a module here
-# when it reads no clock, no randomness, no environment and no file, and starts nothing.
+# This is an allowlist, because a denylist would always be incomplete. Add a module only if it reads
+# no clock, randomness, environment or file, and starts no thread or process.
 PURE_MODULES = frozenset(
     "__future__ abc array base64 binascii bisect codecs collections contextlib copy dataclasses"
     " enum functools graphlib hashlib heapq hmac ipaddress itertools math operator re string struct"
     " textwrap types typing unicodedata weakref zlib msgpack nacl sortedcontainers".split()
 )
-# (module of ours, module, name): the contract fixes `time.time_ns` as the default of HybridClock's
-# parameter `now`. The protocol hands its own clock in; only users of bare values get this one.
-# A value that is used alone may be changed by several threads.
+# Exceptions as (our module, imported module, name). `time.time_ns` is the public default of
+# `HybridClock`'s `now` parameter; the protocol passes its own clock. A standalone value needs a
+# lock, because several threads may change it.
 PURE_EXCEPTIONS = frozenset(
     {("crdt/clock.py", "time", "time_ns"), ("crdt/mutation_lock.py", "threading", "RLock")}
 )
-# What draws on the system's randomness inside PyNaCl: keys and nonces come from `entropy`.
+# PyNaCl functions that use system randomness. Keys and nonces must come from `entropy`.
 DRAWS_ENTROPY = frozenset(
     "randombytes crypto_box_keypair crypto_sign_keypair crypto_kx_keypair generate".split()
 )
 DOES_IO = frozenset({"open", "print", "input", "breakpoint", "exec", "eval", "__import__"})
 HASH_ORDER_EXCEPTIONS = frozenset({"sim/canaries/nondeterminism.py"})
-"""What is planted there has to be found in another way."""
+"""Modules with deliberate defects, which the determinism check has to detect."""
 MACHINE_DEPENDENT = frozenset({"id", "hash"})
 MACHINE_EXCEPTIONS = frozenset({("crdt/values.py", "id")})
-"""It tells there whether two lists are one, and no result depends on more."""
-# Whoever takes elements in any order and gives the same answer for each.
+"""Uses that only test two lists for identity, so no result depends on the process."""
+# Functions whose result does not depend on the order of the elements.
 ORDER_FREE = frozenset("all any frozenset len max min set sorted sum".split())
-# Whoever passes the order of its argument on.
+# Functions that preserve the order of their argument.
 ORDER_KEEPING = frozenset("dict enumerate filter iter list map reversed tuple zip".split())
 
 
 @dataclass(frozen=True, slots=True)
 class Module:
-    """One parsed source file; `path` is relative to the root of the tree, with slashes."""
+    """A parsed source file. `path` is relative to the root of the tree, and uses slashes."""
 
     path: str
     source: str
@@ -92,29 +94,32 @@ class Module:
 
     @property
     def package(self) -> str:
-        """The top folder."""
+        """The top-level directory."""
         return self.path.partition("/")[0]
 
     @property
     def name(self) -> str:
-        """The dotted name under which it is imported."""
+        """The dotted module name."""
         return self.path.removesuffix(".py").replace("/", ".").removesuffix(".__init__")
 
     def parent(self, level: int) -> str:
-        """The package that `level` leading dots of an import in this module mean; "" for none."""
+        """Return the package that a relative import with `level` dots refers to, or "" for level
+        0.
+        """
         parts = self.path.split("/")
         return ".".join(parts[: len(parts) - level]) if level else ""
 
     def at(self, node: ast.AST, sentence: str) -> str:
-        """The violation `sentence` at the place of `node`."""
+        """Format a violation at the position of `node`."""
         return f"{self.path}:{getattr(node, 'lineno', 1)}: {sentence}"
 
 
 def read(root: Path) -> list[Module]:
-    """Every module of ours below `root`, in order of path."""
+    """Parse every module below `root`, ordered by path."""
     paths = sorted(path for package in PACKAGES for path in (root / package).rglob("*.py"))
     sources = [(path.relative_to(root).as_posix(), path.read_text("utf-8")) for path in paths]
-    gc.disable()  # it would look through millions of nodes, again and again, and find no garbage
+    # The collector would repeatedly scan millions of syntax nodes without finding garbage.
+    gc.disable()
     try:
         return [Module(name, source, ast.parse(source, name)) for name, source in sources]
     finally:
@@ -122,15 +127,13 @@ def read(root: Path) -> list[Module]:
 
 
 def violations(modules: Sequence[Module]) -> list[str]:
-    """What every check has to say, module by module, then about the tree as a whole."""
+    """Run all per-module checks, then the checks of the whole tree."""
     each = [said for module in modules for check in CHECKS for said in check(module)]
     return [*each, *private_members(modules), *cycles(modules)]
 
 
 def imports(module: Module) -> Iterator[tuple[ast.Import | ast.ImportFrom, str, str | None]]:
-    """Each imported name as (statement, module, name or None for a whole module), where
-    `coterie.gossip` is `gossip`, as its folder is called.
-    """
+    """Yield (statement, module, name or None) for each import, without the `coterie.` prefix."""
     for node, source, name in written(module):
         if source == "coterie" and name in PACKAGES:
             yield node, name, None
@@ -139,7 +142,7 @@ def imports(module: Module) -> Iterator[tuple[ast.Import | ast.ImportFrom, str, 
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """The statements within a node, at any depth: a tenth of all nodes."""
+    """Yield the statements within a node at any depth, skipping expressions for speed."""
     for field in ("body", "orelse", "handlers", "finalbody", "cases"):
         within = getattr(node, field, None)
         for each in within if isinstance(within, list) else ():
@@ -149,13 +152,13 @@ def statements(node: ast.AST) -> Iterator[ast.AST]:
 
 @cache
 def nodes(module: Module) -> list[ast.AST]:
-    """All nodes of a module."""
+    """Return all syntax nodes of a module."""
     return [*ast.walk(module.tree)]
 
 
 @cache
 def written(module: Module) -> list[tuple[ast.Import | ast.ImportFrom, str, str | None]]:
-    """The same, with modules as the source names them."""
+    """Yield the imports of a module, with module names as they are written in the source."""
     found: list[tuple[ast.Import | ast.ImportFrom, str, str | None]] = []
     for node in statements(module.tree):
         if isinstance(node, ast.Import):
@@ -167,8 +170,8 @@ def written(module: Module) -> list[tuple[ast.Import | ast.ImportFrom, str, str 
 
 
 def one_name(module: Module) -> Iterator[str]:
-    """Our packages are imported under the name that users have: `gossip` may be somebody else's,
-    and in a checkout it is a second copy.
+    """Check that our packages are imported as `coterie.X`. A bare `gossip` may belong to another
+    distribution, and in a checkout it would be a second copy.
     """
     for node, source, _ in written(module):
         top = source.partition(".")[0]
@@ -178,7 +181,7 @@ def one_name(module: Module) -> Iterator[str]:
 
 
 def direction(module: Module) -> Iterator[str]:
-    """Imports go one way through the house, also those that only a type checker follows."""
+    """Check that imports follow the layering, including imports that only type checkers follow."""
     for node, source, _ in imports(module):
         target = source.partition(".")[0]
         if target in PACKAGES and target != module.package:
@@ -191,7 +194,7 @@ def direction(module: Module) -> Iterator[str]:
 
 
 def folders(module: Module) -> Iterator[str]:
-    """They go one way inside `gossip` too."""
+    """Check the layering of the subpackages of `gossip`."""
     folder = module.path.split("/")[1]
     if module.package != "gossip" or folder not in FOLDERS:
         return
@@ -202,7 +205,7 @@ def folders(module: Module) -> Iterator[str]:
 
 
 def purity(module: Module) -> Iterator[str]:
-    """The pure packages import nothing that touches the machine."""
+    """Check that the sans-I/O packages import no module that accesses the operating system."""
     if module.package not in PURE:
         return
     for node, source, name in imports(module):
@@ -211,17 +214,19 @@ def purity(module: Module) -> Iterator[str]:
             continue
         if top == "random":
             if name != "Random":
-                yield module.at(node, "only `from random import Random`: randomness is handed in")
+                yield module.at(node, "only `from random import Random`: randomness is passed in")
         elif source == "nacl.utils" or (source, name) == ("nacl", "utils"):
-            yield module.at(node, "nacl.utils draws randomness: use the entropy handed in")
+            yield module.at(node, "nacl.utils draws randomness: use the entropy parameter")
         elif name in DRAWS_ENTROPY:
-            yield module.at(node, f"{name} draws randomness: use the entropy handed in")
+            yield module.at(node, f"{name} draws randomness: use the entropy parameter")
         elif top not in PURE_MODULES:
             yield module.at(node, f"{module.package} must not import {top}: it is not pure")
 
 
 def calls(module: Module) -> Iterator[str]:
-    """The pure packages call nothing whose answer depends on the process or the machine."""
+    """Check that the sans-I/O packages call no function whose result depends on the process or
+    host.
+    """
     if module.package not in PURE:
         return
     for node in nodes(module):
@@ -232,17 +237,17 @@ def calls(module: Module) -> Iterator[str]:
                 if (module.path, name) not in MACHINE_EXCEPTIONS:
                     yield module.at(node, f"{name}() differs between processes")
             case ast.Call(func=ast.Name(id="Random"), args=[], keywords=[]):
-                yield module.at(node, "Random() without a seed draws on the machine")
+                yield module.at(node, "Random() without a seed uses system randomness")
             case ast.Attribute(value=ast.Name(id="datetime"), attr="now" | "utcnow" | "today"):
-                yield module.at(node, "datetime reads the wall clock: time is handed in")
+                yield module.at(node, "datetime reads the wall clock: time is passed in")
             case ast.Attribute(attr=name) if name in DRAWS_ENTROPY:
-                yield module.at(node, f"{name} draws randomness: use the entropy handed in")
+                yield module.at(node, f"{name} draws randomness: use the entropy parameter")
 
 
 def hash_order(module: Module) -> Iterator[str]:
-    """The pure packages and the simulator never walk through a set in the order of its hashes.
+    """Check that the sans-I/O packages and the simulator never iterate over a set in hash order.
 
-    Only sets that are visible in the expression itself are found; what a variable holds is not.
+    This finds only sets that are built in the expression itself, not sets held in variables.
     """
     if module.package not in {*PURE, "sim"} or module.path in HASH_ORDER_EXCEPTIONS:
         return
@@ -254,11 +259,11 @@ def hash_order(module: Module) -> Iterator[str]:
     }
     for node in nodes(module):
         if node not in forgiven and any(is_set(walked) for walked in walked_by(node)):
-            yield module.at(node, "walks through a set in the order of hashes: sort it")
+            yield module.at(node, "iterates over a set in hash order: sort it")
 
 
 def walked_by(node: ast.AST) -> list[ast.expr]:
-    """The expressions that `node` goes through in order, where the order shows."""
+    """Return the expressions that `node` iterates over in an order-sensitive way."""
     match node:
         case ast.For(iter=walked) | ast.Starred(value=walked):
             return [walked]
@@ -272,7 +277,7 @@ def walked_by(node: ast.AST) -> list[ast.expr]:
 
 
 def called(node: ast.Call) -> str:
-    """The last part of the name of what is called."""
+    """Return the last component of the name of the called function."""
     match node.func:
         case ast.Name(id=name) | ast.Attribute(attr=name):
             return name
@@ -280,7 +285,7 @@ def called(node: ast.Call) -> str:
 
 
 def is_set(node: ast.expr) -> bool:
-    """True for an expression that makes a set before our eyes."""
+    """Return whether an expression visibly builds a set."""
     match node:
         case ast.Set() | ast.SetComp() | ast.Call(func=ast.Name(id="set" | "frozenset")):
             return True
@@ -290,14 +295,15 @@ def is_set(node: ast.expr) -> bool:
 
 
 def private_members(modules: Sequence[Module]) -> Iterator[str]:
-    """The outer houses use no private member that a class of a house below them defines.
+    """Check that the outer packages use no private member of a class in a lower layer.
 
-    Only its name tells where a member is defined. Those of `self` and `cls` are the class's own,
-    and those of an imported module are Python's, such as `os._exit`.
+    Members are matched by name. Attributes of `self`, `cls` and imported modules (such as
+    `os._exit`) are ignored.
     """
     defined: dict[str, set[str]] = defaultdict(set)
     for module in modules:
-        if module.package != "tests":  # it is below no house, and half of all source
+        # No package sits above the tests, and they are half of the code, so skip them.
+        if module.package != "tests":
             defined[module.package].update(defined_by(module))
     for module in modules:
         if not module.path.startswith(OUTER) or module.path in OUTER_EXCEPTIONS:
@@ -311,11 +317,11 @@ def private_members(modules: Sequence[Module]) -> Iterator[str]:
                 case ast.Attribute(value=ast.Name(id=name)) if name in own:
                     pass
                 case ast.Attribute(attr=name) if name in below:
-                    yield module.at(node, f"{name} is private to another house")
+                    yield module.at(node, f"{name} is private to a lower layer")
 
 
 def defined_by(module: Module) -> Iterator[str]:
-    """The private names of the methods and attributes of its classes."""
+    """Return the private method and attribute names of a module's classes."""
     for node in nodes(module):
         match node:
             case (
@@ -328,8 +334,10 @@ def defined_by(module: Module) -> Iterator[str]:
 
 
 def cycles(modules: Sequence[Module]) -> Iterator[str]:
-    """No module of ours reaches itself through imports, wherever in a file they stand. Neither does
-    a folder in `WITHOUT_RINGS`, nor a file beside it, nor a folder in `FOLDERS_WITHOUT_RINGS`.
+    """Check that no module imports itself, directly or indirectly.
+
+    The same applies to the directories and top-level files of `ACYCLIC_PACKAGES`, and to the
+    directories of `ACYCLIC_SUBPACKAGES`.
     """
     names = {module.name: module.path for module in modules}
     graph = {module.name: set[str]() for module in modules}
@@ -343,8 +351,8 @@ def cycles(modules: Sequence[Module]) -> Iterator[str]:
                 folder, ours, theirs = fork(module.path, names[target])
                 house = folder.split("/")[0]
                 files = [name for name in (ours, theirs) if name.endswith(".py")]
-                if (house in WITHOUT_RINGS and "__init__.py" not in files) or (
-                    house in FOLDERS_WITHOUT_RINGS and not files
+                if (house in ACYCLIC_PACKAGES and "__init__.py" not in files) or (
+                    house in ACYCLIC_SUBPACKAGES and not files
                 ):
                     beside[folder][ours].add(theirs)
     for place, edges in (("", graph), *sorted(beside.items())):
@@ -355,7 +363,7 @@ def cycles(modules: Sequence[Module]) -> Iterator[str]:
 
 
 def fork(one: str, other: str) -> tuple[str, str, str]:
-    """The folder that two paths have in common, and what each has next there."""
+    """Return the common directory of two paths, and the next component of each."""
     parts, others = one.split("/"), other.split("/")
     pairs = zip(parts[:-1], others[:-1], strict=False)
     same = len([*takewhile(lambda pair: pair[0] == pair[1], pairs)])

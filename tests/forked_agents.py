@@ -1,7 +1,7 @@
-"""Agents that are forked from a process which has imported all that they need.
+"""Starts agents by forking a server process that has already imported their modules.
 
-A start takes an agent half a second of processor time for imports, and the tests start hundreds.
-From there on it is as in `cli/child_agent.py`. Tests of the start itself call the command.
+The imports take half a second of CPU time, and the tests start hundreds of agents. After the fork,
+an agent runs `cli/child_agent.py` as usual. Tests of the startup itself run the real command.
 """
 
 import atexit
@@ -14,8 +14,8 @@ import sys
 
 from coterie.cli.demo import cluster
 
-started_anew = cluster.started
-"""For tests that change how an agent starts."""
+start_unforked = cluster.started
+"""The unpatched function, for tests that change how an agent starts."""
 
 SUBREAPER = 36
 """PR_SET_CHILD_SUBREAPER of prctl(2)."""
@@ -54,7 +54,7 @@ while True:
 
 
 class Server:
-    """Forks agents; it ends with this process."""
+    """Forks agents, and exits with the test process."""
 
     def __init__(self):
         self.requests, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -65,7 +65,7 @@ class Server:
         atexit.register(self.close)
 
     def fork(self, files, **asked):
-        """The process number of a new agent, which is a child of this process."""
+        """Fork an agent that becomes a child of this process, and return its pid."""
         self.libc.prctl(SUBREAPER, 1, 0, 0, 0)
         try:
             socket.send_fds(self.requests, [json.dumps(asked).encode()], files)
@@ -81,7 +81,7 @@ class Server:
 
 
 def until_adopted(agent):
-    """Return when this process is the parent."""
+    """Wait until this process has become the agent's parent."""
     while True:
         with open(f"/proc/{agent}/stat") as stat:
             if int(stat.read().rpartition(")")[2].split()[1]) == os.getpid():
@@ -89,7 +89,7 @@ def until_adopted(agent):
 
 
 class Forked(subprocess.Popen):
-    """The process of an agent."""
+    """The process handle of a forked agent."""
 
     server = None
 
@@ -105,6 +105,6 @@ class Forked(subprocess.Popen):
 
 
 def started(log, *options):
-    """As `cli/demo/cluster.py` has it."""
+    """Start an agent, with the interface of the function in `cli/demo/cluster.py`."""
     env = {key: text for key, text in os.environ.items() if not key.startswith("COTERIE_")}
     return Forked([*options], stdin=subprocess.PIPE, stdout=log, stderr=log, env=env)

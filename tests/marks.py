@@ -1,12 +1,10 @@
-"""Which cases of a test have room in a build."""
+"""Splits parametrized cases between CI and `make long`."""
 
 import pytest
 
 
 def few(cases, number=1):
-    """Cases of a test that shows that other tests notice a defect: the first ones run in a build,
-    and all of them in `make long`.
-    """
+    """Return `cases` with all but the first `number` of them marked `long`."""
     first, others = [*cases][:number], [*cases][number:]
     return [*first, *(pytest.param(*parts(case), marks=pytest.mark.long) for case in others)]
 

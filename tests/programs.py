@@ -1,4 +1,4 @@
-"""Programs of others that tests run: `@pytest.mark.needs("nginx")`."""
+"""Third-party programs that tests run, as in `@pytest.mark.needs("nginx")`."""
 
 import os
 import shutil
@@ -13,14 +13,14 @@ DEBIAN = {
     "ruby": "ruby-grpc",
     "systemd-analyze": "systemd",
 }
-"""Packages that have another name than their program."""
+"""The Debian packages whose names differ from the names of their programs."""
 
 CONDA_FORGE = {"consul", "traefik"}
-"""What Debian does not have."""
+"""The programs that Debian does not package."""
 
 
 def need(program: str) -> None:
-    """Skip the test where a program is missing. A build, which installs them, fails instead."""
+    """Skip the test if `program` is missing, or fail it in CI, which installs the program."""
     if shutil.which(program):
         return
     source = f"on Debian: apt-get install {DEBIAN.get(program, program)}"

@@ -1,4 +1,4 @@
-"""The house keeps its shape, and the checks that say so are able to say the opposite."""
+"""The source follows the architecture rules, and each rule detects a violation."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from tests.architecture import PACKAGES, read, violations
 ROOT = Path(__file__).parent.parent
 
 
-def test_the_house_keeps_its_shape() -> None:
+def test_source_follows_the_architecture_rules() -> None:
     modules = read(ROOT)
     assert {module.package for module in modules} == set(PACKAGES)
     assert violations(modules) == []
 
 
-def judge(root: Path, **sources: str) -> list[str]:
-    """The violations of a tree of `package__module=source`."""
+def violations_in(root: Path, **sources: str) -> list[str]:
+    """Return the violations in a tree that is given as `package__module=source`."""
     for name, source in sources.items():
         path = root / (name.replace("__", "/") + ".py")
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -66,14 +66,14 @@ def judge(root: Path, **sources: str) -> list[str]:
         ("crdt__store", "id(x)", "id() differs between processes"),
         ("crdt__store", "hash(x)", "hash() differs between processes"),
         ("crdt__store", "datetime.now()", "datetime reads the wall clock"),
-        ("crdt__store", "for x in {1, 2}: pass", "walks through a set"),
-        ("crdt__store", "for x in set(y) | z: pass", "walks through a set"),
-        ("crdt__store", "[x for x in frozenset(y)]", "walks through a set"),
-        ("crdt__store", "list({x for x in y})", "walks through a set"),
-        ("crdt__store", "b','.join(set(y))", "walks through a set"),
-        ("crdt__store", "f(*set(y))", "walks through a set"),
-        ("crdt__store", "set(y).pop()", "walks through a set"),
-        ("sim__swarm", "set(y).pop()", "walks through a set"),
+        ("crdt__store", "for x in {1, 2}: pass", "iterates over a set"),
+        ("crdt__store", "for x in set(y) | z: pass", "iterates over a set"),
+        ("crdt__store", "[x for x in frozenset(y)]", "iterates over a set"),
+        ("crdt__store", "list({x for x in y})", "iterates over a set"),
+        ("crdt__store", "b','.join(set(y))", "iterates over a set"),
+        ("crdt__store", "f(*set(y))", "iterates over a set"),
+        ("crdt__store", "set(y).pop()", "iterates over a set"),
+        ("sim__swarm", "set(y).pop()", "iterates over a set"),
         (
             "gossip__wire__fields",
             "from coterie.gossip.members import membership",
@@ -88,7 +88,7 @@ def judge(root: Path, **sources: str) -> list[str]:
     ],
 )
 def test_a_violation_is_reported(tmp_path: Path, module: str, source: str, sentence: str) -> None:
-    (said,) = judge(tmp_path, **{module: source})
+    (said,) = violations_in(tmp_path, **{module: source})
     assert sentence in said
 
 
@@ -112,8 +112,8 @@ def test_a_violation_is_reported(tmp_path: Path, module: str, source: str, sente
         ("crdt__store", "{x for x in set(y)}\ny.pop()\nx.now()"),
     ],
 )
-def test_what_is_allowed_passes(tmp_path: Path, module: str, source: str) -> None:
-    assert judge(tmp_path, **{module: source}) == []
+def test_allowed_code_passes(tmp_path: Path, module: str, source: str) -> None:
+    assert violations_in(tmp_path, **{module: source}) == []
 
 
 NODE = """
@@ -126,11 +126,9 @@ class Node:
 
 @pytest.mark.parametrize("house", ["agent", "cli", "adapters", "bench", "sim__app"])
 @pytest.mark.parametrize("use", ["node._disk", "self.node._started()", "f(x)._kind = 1"])
-def test_a_private_member_of_another_house_is_reported(
-    tmp_path: Path, house: str, use: str
-) -> None:
-    (said,) = judge(tmp_path, node__node=NODE, **{f"{house}__user": use})
-    assert said.endswith("is private to another house")
+def test_private_member_of_a_lower_layer_is_reported(tmp_path: Path, house: str, use: str) -> None:
+    (said,) = violations_in(tmp_path, node__node=NODE, **{f"{house}__user": use})
+    assert said.endswith("is private to a lower layer")
 
 
 @pytest.mark.parametrize(
@@ -143,32 +141,32 @@ def test_a_private_member_of_another_house_is_reported(
     ],
 )
 def test_other_private_members_may_be_used(tmp_path: Path, user: str, use: str) -> None:
-    assert judge(tmp_path, node__node=NODE, **{user: use}) == []
+    assert violations_in(tmp_path, node__node=NODE, **{user: use}) == []
 
 
 @pytest.mark.parametrize("house", ["agent", "sim"])
-def test_a_ring_of_folders_is_reported(tmp_path: Path, house: str) -> None:
-    """No module reaches itself here."""
+def test_cycle_between_subpackages_is_reported(tmp_path: Path, house: str) -> None:
+    """Use a tree whose modules alone have no cycle."""
     source = {
         "http__data": f"import coterie.{house}.grpc.calls",
         "http__bodies": "",
         "grpc__calls": "",
         "grpc__service": f"from coterie.{house}.http.bodies import answer",
     }
-    (said,) = judge(tmp_path, **{f"{house}__{name}": text for name, text in source.items()})
+    (said,) = violations_in(tmp_path, **{f"{house}__{name}": text for name, text in source.items()})
     assert said in (
         f"import cycle in {house}: " + " <- ".join(ring)
         for ring in (["grpc", "http", "grpc"], ["http", "grpc", "http"])
     )
 
 
-def test_files_of_the_simulator_may_know_the_folders_that_know_them(tmp_path: Path) -> None:
+def test_simulator_files_and_subpackages_may_import_each_other(tmp_path: Path) -> None:
     world = {"sim__world": "import coterie.sim.plans.plan", "sim__plans__plan": ""}
-    assert judge(tmp_path, **world, sim__plans__runner="import coterie.sim.world") == []
+    assert violations_in(tmp_path, **world, sim__plans__runner="import coterie.sim.world") == []
 
 
 def test_a_cycle_through_three_modules_is_reported(tmp_path: Path) -> None:
-    (said,) = judge(
+    (said,) = violations_in(
         tmp_path,
         gossip__peer="from . import probe",
         gossip__probe="from coterie.gossip.timers import Deadlines",

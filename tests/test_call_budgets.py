@@ -1,7 +1,7 @@
-"""What the usual things cost, in calls of functions, Python's own included.
+"""Bounds the number of function calls, including built-ins, that common operations make.
 
-They are the same on every machine, for Python 3.11 with `requirements.lock`, so nothing gets slower
-unseen. Whoever raises a bound says why in the commit.
+The counts are the same on every host with Python 3.11 and `requirements.lock`, so a slowdown cannot
+go unnoticed. A commit that raises a bound must give the reason.
 """
 
 import socket
@@ -17,13 +17,12 @@ from coterie.crdt import HybridClock, LWWMap, Store
 from coterie.sim import Simulation
 from tests.agent.http.served import served
 
-MOST = {
+MAX_CALLS = {
     "a settled probe and its answer": 285,
     "a write": 36,
     "a read over HTTP": 425,
     "an entry that a newcomer takes over": 23,
 }
-"""The bounds."""
 
 pytestmark = pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="other calls")
 
@@ -45,10 +44,10 @@ class Calls:
 
 
 def costs(what, calls, times):
-    assert calls.count / times <= MOST[what]
+    assert calls.count / times <= MAX_CALLS[what]
 
 
-def test_a_settled_probe():
+def test_probe_in_a_quiet_cluster_is_within_budget():
     members, seconds = 10, 60
     simulation = Simulation(nodes=members, seed=1)
     simulation.run_until(Simulation.converged, timeout=60)
@@ -59,7 +58,7 @@ def test_a_settled_probe():
     costs("a settled probe and its answer", calls, members * seconds)
 
 
-async def test_a_write():
+async def test_write_is_within_budget():
     async with Node(Config(name="a", bind="127.0.0.1:0", profile="local")) as node:
         carts = node.map("carts")
         carts["before"] = 0
@@ -69,7 +68,7 @@ async def test_a_write():
     costs("a write", calls, 100)
 
 
-async def test_a_read_over_http():
+async def test_http_read_is_within_budget():
     request = b"GET /v1/maps/m HTTP/1.1\r\nHost: localhost\r\n\r\n"
     async with served() as place:
         host, port = place.split(":")
@@ -88,13 +87,13 @@ async def test_a_read_over_http():
     costs("a read over HTTP", calls, 100)
 
 
-def test_a_start_loads_no_event_loop_of_others():
+def test_start_imports_no_other_event_loop():
     program = "import sys, coterie; coterie.BlockingNode; print('asyncio' in sys.modules)"
     words = [sys.executable, "-c", program]
     assert subprocess.run(words, capture_output=True, text=True, check=True).stdout == "False\n"
 
 
-def test_an_entry_that_a_newcomer_takes_over():
+def test_initial_sync_of_an_entry_is_within_budget():
     writer, newcomer = Store("a", HybridClock()), Store("b", HybridClock())
     writer.open("m", LWWMap).update({f"{number:05}": number for number in range(1000)})
     keys = dict.fromkeys(writer.hashes.range_keys(b"", None), ())

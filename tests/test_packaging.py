@@ -1,4 +1,4 @@
-"""An installation takes one name, `coterie`; older programs and damaged installations."""
+"""Checks installed wheels: the package name, old import paths, and damaged installations."""
 
 import compileall
 import os
@@ -31,7 +31,7 @@ SOURCE = (
 
 
 def installed(target, source=ROOT):
-    """Site-packages with a wheel of this source tree."""
+    """Build a wheel of this source tree, and return the directory that it is unpacked in."""
     wheels = target / "wheels"
     build = "from hatchling.build import build_wheel; import sys; print(build_wheel(sys.argv[1]))"
     wheels.mkdir(parents=True)
@@ -45,13 +45,14 @@ def installed(target, source=ROOT):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     site = installed(tmp_path_factory.mktemp("wheel"))
-    for house in ("crdt", "gossip", "node"):  # as pip does, or each program below would
+    # Compile as pip does, so that the programs below do not each compile the package.
+    for house in ("crdt", "gossip", "node"):
         compileall.compile_dir(site / "coterie" / house, quiet=1)
     return site
 
 
 def run(site, program, cwd, *flags):
-    """The output of a program that finds coterie in `site`, and its dependencies elsewhere."""
+    """Run a program that imports coterie from `site`, and return its output."""
     others = next(path for path in sys.path if path.endswith("site-packages"))
     start = (
         f"import site, sys; sys.path[:] = [p for p in sys.path if p != {others!r}"
@@ -70,7 +71,7 @@ def run(site, program, cwd, *flags):
     return done.stdout.strip()
 
 
-def test_a_wheel_takes_one_name(site):
+def test_wheel_installs_one_top_level_name(site):
     names = {path.name for path in site.iterdir() if path.suffix != ".dist-info"}
     assert names == {"coterie", "coterie.pth"}
     folders = {path.name for path in (site / "coterie").iterdir() if path.is_dir()}
@@ -78,7 +79,7 @@ def test_a_wheel_takes_one_name(site):
     assert not (site / "coterie" / "last_on_path" / "coterie.py").exists()
 
 
-def test_the_first_program_of_the_readme_prints_what_it_shows(site, tmp_path):
+def test_first_readme_program_prints_the_output_shown(site, tmp_path):
     text = (ROOT / "README.md").read_text("utf-8")
     program, shown = re.search(
         r"```python\n(.*?)```\n\n```text\n(.*?)```", text, re.DOTALL
@@ -92,8 +93,8 @@ def test_the_first_program_of_the_readme_prints_what_it_shows(site, tmp_path):
 @pytest.mark.parametrize(
     "program", ["from coterie import BlockingNode", "import coterie.node.node"]
 )
-def test_a_system_without_nodes_is_told_so(program, tmp_path):
-    """Windows has no `fcntl`."""
+def test_unsupported_platform_gets_a_clear_error(program, tmp_path):
+    """Imitate Windows, which has no `fcntl`."""
     hide = "import sys; sys.modules['fcntl'] = None"
     command = [sys.executable, "-c", f"{hide}\n{program}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -101,7 +102,7 @@ def test_a_system_without_nodes_is_told_so(program, tmp_path):
     assert done.stderr.splitlines()[-1].startswith("ImportError: a node runs on Linux and macOS")
 
 
-def test_the_client_needs_no_system_for_nodes():
+def test_client_works_on_a_platform_without_nodes():
     hide = "import sys; sys.modules['fcntl'] = None"
     program = "from coterie.agent.client import Client; Client('http://127.0.0.1:7848')"
     subprocess.run([sys.executable, "-c", f"{hide}\n{program}"], check=True)
@@ -138,7 +139,7 @@ print(values.__name__, values.__spec__.name)
 
 
 @pytest.mark.parametrize("theirs", ["sim/__init__.py", "sim.py", "sim/model.py"])
-def test_a_module_of_the_project_wins_over_an_old_name(site, tmp_path, theirs):
+def test_project_module_shadows_an_old_name(site, tmp_path, theirs):
     (tmp_path / "sim").mkdir()
     (tmp_path / theirs).write_text("THEIRS = True\n")
     module = "sim.model" if theirs.endswith("model.py") else "sim"
@@ -148,8 +149,8 @@ def test_a_module_of_the_project_wins_over_an_old_name(site, tmp_path, theirs):
     assert run(site, program, tmp_path).startswith("True\n")
 
 
-def test_an_editable_project_wins_over_an_old_name(site, tmp_path):
-    """Setuptools finds such a project by a finder behind that of the path."""
+def test_editable_project_shadows_an_old_name(site, tmp_path):
+    """Use a finder that runs after the path finder, as setuptools does."""
     theirs = tmp_path / "src" / "sim.py"
     theirs.parent.mkdir()
     theirs.write_text("THEIRS = True\n")
@@ -168,8 +169,8 @@ print(sim.THEIRS)
 
 
 @pytest.mark.parametrize("left", ["data.txt", "__pycache__/node.cpython-311.pyc"])
-def test_a_folder_without_python_files_is_no_module(site, tmp_path, left):
-    """Such as a folder of data, or what an uninstalled version has left."""
+def test_directory_without_python_files_is_not_a_module(site, tmp_path, left):
+    """Cover data directories, and the remains of an uninstalled version."""
     file = tmp_path / "node" / left
     file.parent.mkdir(parents=True)
     file.write_text("")
@@ -187,7 +188,7 @@ except ModuleNotFoundError as error:
     assert run(site, program, tmp_path) == "No module named 'node.nothing'"
 
 
-def test_files_of_an_older_version_beside_the_package_are_not_used(site, tmp_path):
+def test_leftover_files_of_an_older_version_are_ignored(site, tmp_path):
     mixed = tmp_path / "site-packages"
     shutil.copytree(site, mixed)
     for name in ("crdt", "gossip", "node", "sim"):
@@ -198,7 +199,7 @@ def test_files_of_an_older_version_beside_the_package_are_not_used(site, tmp_pat
 
 
 def test_a_checkout_without_symbolic_links_installs_and_runs(tmp_path):
-    """Windows, and some archives, leave a text file with the name that a link leads to."""
+    """Replace each link by a text file with its target, as Windows and some archives do."""
     source = tmp_path / "source"
     source.mkdir()
     for name in SOURCE:
@@ -250,7 +251,7 @@ def test_python_starts_when_only_the_path_file_is_left(site, tmp_path):
 @pytest.mark.parametrize(
     "theirs", ["coterie.py", pytest.param("coterie/__init__.py", marks=pytest.mark.long)]
 )
-def test_a_project_with_a_coterie_of_its_own_runs_its_tests(site, tmp_path, theirs):
+def test_project_with_its_own_coterie_module_can_run_pytest(site, tmp_path, theirs):
     (tmp_path / "coterie").mkdir()
     (tmp_path / theirs).write_text("THEIRS = True\n")
     (tmp_path / "test_project.py").write_text("""

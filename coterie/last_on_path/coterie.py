@@ -1,7 +1,8 @@
-"""`coterie` for an editable install of a checkout without symbolic links.
+"""Loads `coterie` in an editable install of a checkout without symbolic links.
 
-An editable install finds `coterie` by the link `.editable/coterie`. Windows and some archives make
-a text file of it; then Python finds this module, which loads the package in its place.
+An editable install finds `coterie` through the link `.editable/coterie`. Windows and some archive
+formats turn that link into a text file. Python then finds this module, which loads the real package
+instead.
 """
 
 import sys

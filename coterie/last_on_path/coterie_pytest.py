@@ -1,7 +1,6 @@
-"""The pytest plugin: the fixture `simulated_cluster`, in every suite where coterie is installed.
+"""The pytest plugin, which provides the `simulated_cluster` fixture.
 
-A test that uses it is a plain function, because each run is a run of trio of its own; so it works
-with pytest-trio, with another plugin for async tests, and with none:
+Each scenario gets a trio run of its own, so the test is a plain function and needs no async plugin:
 
     def test_the_cart_survives_a_partition(simulated_cluster):
         async def scenario(cluster):
@@ -13,12 +12,13 @@ with pytest-trio, with another plugin for async tests, and with none:
 
         simulated_cluster(scenario, nodes=3)
 
-The seed is 0, or the mark's `@pytest.mark.sim_seed(7)`, or `--sim-seed 7` for all; with
-`--sim-seed 0:50` every such test is run with fifty seeds. A test that fails tells its seed.
+The default seed is 0. Override it per test with `@pytest.mark.sim_seed(7)`, or for all tests with
+`--sim-seed 7`. With `--sim-seed 0:50`, each test runs with fifty seeds. A failing test reports its
+seed.
 
-Every run of pytest loads this module where coterie is installed. So it imports nothing of coterie
-before a test uses the fixture, works with pytest 7.2 and pluggy 1.0, and lies outside `coterie`: so
-a project that has a module `coterie` or `sim` of its own can still run its tests.
+Every pytest run loads this module wherever coterie is installed. It therefore imports coterie only
+when a test uses the fixture, and supports pytest 7.2 and pluggy 1.0. It lives outside the `coterie`
+package, so a project with its own `coterie` or `sim` module can still run its tests.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ USED: pytest.StashKey[int] = pytest.StashKey()
 
 
 class SimulatedClusters:
-    """The value of the fixture: a call runs a scenario."""
+    """The value of the fixture. Call it to run a scenario."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -52,10 +52,14 @@ class SimulatedClusters:
         keep: bool = False,
         **cluster: Any,
     ) -> Outcome[Any]:
-        """Run `scenario(cluster)` in virtual time, on a cluster of `nodes` that has converged.
+        """Run `scenario(cluster)` in virtual time on a converged cluster.
 
-        `cluster` has further arguments of `coterie.sim.app.SimulatedCluster`, such as `faults` or
-        `program`; `limit` and `keep` are those of `coterie.sim.app.run`.
+        Args:
+            scenario: An async function that receives the `SimulatedCluster`.
+            nodes: The number of nodes.
+            limit: Passed to `coterie.sim.app.run`.
+            keep: Passed to `coterie.sim.app.run`.
+            **cluster: Further arguments of `SimulatedCluster`, such as `faults` or `program`.
         """
         _check_name()
         from coterie.sim.app import SimulatedCluster, run
@@ -72,7 +76,7 @@ class SimulatedClusters:
 
 @pytest.fixture
 def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedClusters:
-    """Runs a scenario on a cluster of real nodes, in virtual time."""
+    """Return a function that runs a scenario on a cluster of real nodes in virtual time."""
     mark = request.node.get_closest_marker("sim_seed")
     if mark is not None and (len(mark.args), mark.kwargs) != (1, {}):
         raise pytest.UsageError("the mark sim_seed takes one number: @pytest.mark.sim_seed(7)")
@@ -91,7 +95,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the mark, and refuse malformed seeds before any test runs."""
+    """Register the mark, and reject malformed seeds before any test runs."""
     _seeds(config)
     config.addinivalue_line("markers", f"sim_seed(seed): the seed of {FIXTURE} in this test")
 
@@ -106,18 +110,18 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Add to the report of a failing test its seed, and the command that repeats it."""
+    """Add the seed, and the command that reproduces the failure, to the report of a failed test."""
     report = (yield).get_result()
     seed = item.stash.get(USED, None)
     if seed is not None and report.failed:
-        # The option puts the seed into the test's id; otherwise it is that of the mark, or 0.
+        # The test id contains the seed only if the option was given.
         option = f"--sim-seed {seed} " if item.config.getoption("sim_seed") is not None else ""
         again = f"pytest {option}{shlex.quote(item.nodeid)}"
         report.sections.append((FIXTURE, f"seed {seed}; again: {again}"))
 
 
 def _check_name() -> None:
-    """Refuse to simulate where the project under test has a `coterie` of its own."""
+    """Raise `UsageError` if a module of the project under test shadows `coterie`."""
     import coterie
 
     if not hasattr(coterie, "__path__") or find_spec("coterie.sim") is None:
@@ -128,7 +132,7 @@ def _check_name() -> None:
 
 
 def _seeds(config: pytest.Config) -> range:
-    """The seeds of `--sim-seed`; empty when the option is not given."""
+    """Return the seeds of `--sim-seed`, or an empty range if the option is not given."""
     text: str | None = config.getoption("sim_seed", None)
     if text is None:
         return range(0)

@@ -1,11 +1,13 @@
-"""Found as `crdt` when no other module has that name; `coterie.old_names` replaces it."""
+"""Aliases `crdt` to `coterie.crdt`. Python finds this stub only if no other `crdt` exists."""
 
 import sys
 
-del sys.modules[__name__]  # before the slow import: another thread may import this name
+# Unregister the stub before the slow import, because another thread may import this name.
+del sys.modules[__name__]
 
 from coterie.old_names import find_top_level  # noqa: E402
 
 find_top_level()
 
-globals().update(vars(__import__(__name__)))  # for a thread that got this module before that
+# Another thread may already hold this stub, so give it the contents of the real package.
+globals().update(vars(__import__(__name__)))

@@ -1,11 +1,11 @@
-# Three members with a volume each. docs/deploying.md says how to make the secret and the image.
+# Three members with a volume each. See docs/deploying.md for the secret and the image.
 apiVersion: v1
 kind: Service
 metadata:
   name: coterie
   labels: { app.kubernetes.io/name: coterie }
 spec:
-  clusterIP: None                  # its name leads to the addresses of all members
+  clusterIP: None                  # the name resolves to the addresses of all members
   publishNotReadyAddresses: true   # members have to find each other before they are ready
   selector: { app.kubernetes.io/name: coterie }
   ports:
@@ -29,17 +29,17 @@ metadata:
 spec:
   serviceName: coterie
   replicas: 3
-  podManagementPolicy: Parallel    # for the first start; updates go one by one all the same
+  podManagementPolicy: Parallel    # affects only the first start; updates are still sequential
   selector:
     matchLabels: { app.kubernetes.io/name: coterie }
   template:
     metadata:
       labels: { app.kubernetes.io/name: coterie }
     spec:
-      # More than COTERIE_HANDOVER and ten seconds.
+      # This must exceed COTERIE_HANDOVER by more than ten seconds.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
-      enableServiceLinks: false    # its variables would begin like those of the settings
+      enableServiceLinks: false    # these variables would have the prefix of the settings
       securityContext:
         runAsNonRoot: true
         runAsUser: 7847
@@ -64,7 +64,7 @@ spec:
           ports:
             - { name: gossip, containerPort: 7847, protocol: UDP }
             - { name: health, containerPort: 7849 }
-          startupProbe:            # a large volume takes longer to read than a liveness probe waits
+          startupProbe:            # reading a large volume can outlast the liveness probe
             httpGet: { path: /healthz, port: health }
             periodSeconds: 2
             failureThreshold: 150

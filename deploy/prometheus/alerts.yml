@@ -1,5 +1,5 @@
-# Alerts for a cluster of coterie. docs/metrics.md says what to do about each.
-# The names of the jobs that scrape it begin with `coterie`.
+# Alerts for a coterie cluster. See docs/metrics.md for the remedies.
+# The names of the scrape jobs must begin with `coterie`.
 groups:
   - name: coterie
     rules:
@@ -9,13 +9,13 @@ groups:
         expr: up{job=~"coterie.*"} == 0
         for: 1m
         labels: { severity: warning }
-        annotations: { summary: "The agent at {{ $labels.instance }} does not answer." }
+        annotations: { summary: "The agent at {{ $labels.instance }} is not responding." }
 
       - alert: CoterieMemberMissing
         expr: max by (job, member) (coterie_missing_member) == 1
         for: 1m
         labels: { severity: warning }
-        annotations: { summary: "The member {{ $labels.member }} does not run." }
+        annotations: { summary: "The member {{ $labels.member }} is not running." }
 
       - alert: CoterieMinority
         expr: coterie_quorum{state="minority"} == 1
@@ -32,15 +32,15 @@ groups:
       - alert: CoterieNameConflict
         expr: increase(coterie_name_conflicts_total[10m]) > 10
         labels: { severity: warning }
-        annotations: { summary: "Two processes have one name, says {{ $labels.instance }}." }
+        annotations: { summary: "{{ $labels.instance }} reports two processes with the same member name." }
 
-      # Machines and networks.
+      # Hosts and networks.
 
       - alert: CoterieSlow
         expr: min_over_time(coterie_health_score[10m]) > 0
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} finds itself slow or cut off." }
+        annotations: { summary: "{{ $labels.instance }} has a poor local health score: it is overloaded or partitioned." }
 
       - alert: CoterieClockWrong
         expr: abs(coterie_time_seconds - timestamp(coterie_time_seconds)) > 1
@@ -57,18 +57,18 @@ groups:
       - alert: CoterieSuspected
         expr: increase(coterie_refutations_total[15m]) > 5
         labels: { severity: warning }
-        annotations: { summary: "Others suspect {{ $labels.instance }} again and again." }
+        annotations: { summary: "{{ $labels.instance }} is repeatedly suspected by other members." }
 
       - alert: CoterieUnreadable
         expr: rate(coterie_dropped_messages_total{reason=~"unopened|version"}[5m]) > 0
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} gets datagrams that it cannot read." }
+        annotations: { summary: "{{ $labels.instance }} receives datagrams that it cannot decrypt." }
 
       - alert: CoterieForged
         expr: increase(coterie_dropped_messages_total{reason="forged"}[10m]) > 0
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.instance }} got claims that their subject did not sign." }
+        annotations: { summary: "{{ $labels.instance }} received membership claims with invalid signatures." }
 
       # Data.
 
@@ -77,18 +77,18 @@ groups:
           max_over_time(coterie_converged[15m]) == 0
           and on (job) sum by (job) (increase(coterie_store_writes_total[15m])) == 0
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} differs from others, and nothing is written." }
+        annotations: { summary: "{{ $labels.instance }} has not converged, although there are no writes." }
 
       - alert: CoterieDataRepaired
         expr: increase(coterie_repaired_entries_total[1h]) > 0
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} had other data for no known reason." }
+        annotations: { summary: "{{ $labels.instance }} repaired data that had diverged without a known cause." }
 
       - alert: CoterieLogLong
         expr: coterie_log_events / coterie_log_limit_events > 0.5
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "{{ $labels.instance }} keeps {{ $value | humanizePercentage }} of the most changes for members that are away." }
+        annotations: { summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of horizon_events to retain updates for absent members." }
 
       - alert: CoterieEventsLost
         expr: increase(coterie_user_events_lost_total[10m]) > 0
@@ -99,13 +99,13 @@ groups:
         expr: coterie_store_bytes / coterie_store_limit_bytes > 0.8
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "The data of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of memory_limit." }
+        annotations: { summary: "The data of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of memory_limit." }
 
       - alert: CoterieDiskFull
         expr: coterie_disk_bytes / coterie_disk_limit_bytes > 0.8
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "The database of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of disk_limit." }
+        annotations: { summary: "The database of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of disk_limit." }
 
       - alert: CoterieDiskSlow
         expr: histogram_quantile(0.99, rate(coterie_disk_commit_seconds_bucket[10m])) > 1

@@ -1,9 +1,9 @@
-"""Carries out a Dockerfile without Docker: each stage on a copy of this machine's files.
+"""Executes a Dockerfile without Docker, running each stage on an overlay of the host's files.
 
-The copy is an overlay, seen by this process alone, so nothing of the machine changes. It stands for
-the base image, and has the Python that runs this as `python`. In the end the container runs as the
-orchestrators are told to run it: with its user, read-only but for its volume and /tmp, and in a
-network of its own.
+Only this process sees the overlay, so the host is unchanged. The overlay stands in for the base
+image, and provides the current interpreter as `python`. The final container runs as the manifests
+specify: as its own user, in its own network namespace, and read-only except for its volume and
+/tmp.
 """
 
 import json
@@ -21,7 +21,7 @@ BASE_PATH = "/usr/local/bin:/usr/local/sbin:/usr/bin:/usr/sbin:/bin:/sbin"
 
 
 def instructions(text):
-    """Each as its name and its argument."""
+    """Return each instruction of the Dockerfile as (name, argument)."""
     lines = re.sub(r"(?m)^#.*\n", "", text).replace("\\\n", "").splitlines()
     return [tuple(line.split(maxsplit=1)) for line in lines if line.strip()]
 
@@ -31,7 +31,7 @@ def run(*command, **options):
 
 
 def overlay(folder, lower, place):
-    """Show a directory at a place. Its changes go into the folder."""
+    """Mount a directory as an overlay, with a separate directory for its changes."""
     for made in (place, folder / "upper", folder / "work"):
         made.mkdir(parents=True, exist_ok=True)
     layers = f"lowerdir={lower},upperdir={folder}/upper,workdir={folder}/work"
@@ -39,7 +39,7 @@ def overlay(folder, lower, place):
 
 
 class Stage:
-    """A root directory, and what is set for commands in it."""
+    """The root directory of a build stage, and the settings for its commands."""
 
     def __init__(self, folder):
         self.root, self.place, self.user = folder / "root", "/", "0"
@@ -54,7 +54,7 @@ class Stage:
         return self.root / os.path.join(self.place, path).lstrip("/")
 
     def command(self, *words):
-        """The line that runs a command here."""
+        """Return the command line that runs a command in this stage."""
         who = ["setpriv", f"--reuid={self.user}", f"--regid={self.user}", "--clear-groups"]
         given = [f"{name}={value}" for name, value in self.environment.items()]
         start = 'cd "$0" && exec "$@"'
@@ -64,7 +64,7 @@ class Stage:
 
 
 def built(folder):
-    """The last stage, and what it says of itself."""
+    """Build all stages, and return the last stage and its image metadata."""
     stages, said, stage = {}, {}, None
     for name, argument in instructions((ROOT / "Dockerfile").read_text()):
         match name:
@@ -93,7 +93,7 @@ def built(folder):
 
 
 def copy_context(target):
-    """What `.dockerignore` lets in: it forbids everything, and then allows some."""
+    """Copy the build context, following the allowlist in `.dockerignore`."""
     _, everything, *rest = (ROOT / ".dockerignore").read_text().splitlines()
     assert everything == "*"
     for line in rest:
@@ -106,7 +106,7 @@ def copy_context(target):
 
 
 def build(folder):
-    """Carry out the Dockerfile, and run a container of it in a network of its own."""
+    """Execute the Dockerfile, and run the container in its own network namespace."""
     stage, said = built(Path(folder))
     venv = stage.within("/opt/coterie")
     size = sum(file.lstat().st_size for file in venv.rglob("*"))
@@ -132,7 +132,7 @@ def build(folder):
 
 
 def serve(start, check):
-    """Start the container, look how it is, and stop it."""
+    """Start the container, inspect it, and stop it."""
 
     def health():
         return subprocess.run(check, check=False, stderr=subprocess.DEVNULL).returncode

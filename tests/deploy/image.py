@@ -1,5 +1,7 @@
-"""The image of the Dockerfile, built and run by buildah: it needs no engine, and no registry, since
-debootstrap makes the base. Each container has a network of its own at a bridge, as with an engine.
+"""Builds and runs the image with buildah.
+
+This needs no container engine, and no registry, because debootstrap creates the base image. Each
+container has its own network namespace, connected to a bridge.
 """
 
 import json
@@ -22,28 +24,30 @@ PYTHON = "--include=python3,python3-venv,ca-certificates"
 
 
 OWN = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
-"""Starts a program with a network of its own. When it is killed, so are all that it has started."""
+"""The command prefix that starts a program in new namespaces, and kills its children with it."""
 
 
 class Engine:
-    """buildah with a store in a folder."""
+    """Runs buildah with its storage in a given directory."""
 
     def __init__(self, folder):
         places = [f"--root={folder}/store", f"--runroot={folder}/run", "--storage-driver=vfs"]
         self.line = ["buildah", *places]
 
     def __call__(self, *words):
-        """What a command prints."""
+        """Run a buildah command and return its output."""
         return run(*self.line, *words, stdout=subprocess.PIPE, text=True).stdout.strip()
 
     def within(self, container, *words):
-        """The line that runs a command in a container, in the network of its caller."""
+        """Return the command line that runs a command in a container, using the caller's
+        network.
+        """
         return [*self.line, "run", "--isolation=chroot", "--network=host", *words[:-1], container,
                 "--", *words[-1]]  # fmt: skip
 
 
 def build(folder):
-    """Make the base, under the name that the Dockerfile has for it, and the image."""
+    """Create the base image under the name that the Dockerfile uses, then build the image."""
     engine, files = Engine(folder), folder / "base"
     run("debootstrap", "--variant=minbase", PYTHON, "bookworm", files, stdout=subprocess.DEVNULL)
     (files / "usr/bin/python").symlink_to("python3")
@@ -52,7 +56,7 @@ def build(folder):
     base = dict(instructions((ROOT / "Dockerfile").read_text()))["FROM"]
     engine("commit", container, f"docker.io/library/{base}")
     engine("rm", container)
-    # How pip reaches its index on this machine.
+    # Pass on the host's pip configuration.
     settings = "/etc/pip.conf", Path.home() / ".config/pip/pip.conf", os.environ.get("PIP_CERT", "")
     shown = [f"--volume={file}:{file}:ro" for file in settings if Path(file).is_file()]
     engine("bud", "--isolation=chroot", "--network=host", "--format=docker", "--pull-never", *shown,
@@ -60,7 +64,7 @@ def build(folder):
 
 
 class Container:
-    """A container that runs what the image says, with a volume. It ends with the stack."""
+    """A container with a volume that runs the image's entry point. It stops with the exit stack."""
 
     def __init__(self, engine, stack, number, volume, settings):
         self.engine, self.id = engine, engine("from", "--pull-never", IMAGE)
@@ -87,24 +91,24 @@ class Container:
         self.process.stdin.flush()
 
     def run(self, *words):
-        """What a command in the container gives."""
+        """Run a command in the container and return its result."""
         enter = ["nsenter", f"--net=/proc/{self.process.pid}/ns/net"]
         line = [*enter, *self.engine.within(self.id, words)]
         return subprocess.run(line, capture_output=True, text=True, check=False)
 
     def cli(self, *words):
-        """What `coterie` prints in the container."""
+        """Run `coterie` in the container and return its output."""
         done = self.run("coterie", *words)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
     def members(self):
-        """The state of each member, by its name."""
+        """Return the state of each member by name."""
         listed = json.loads(self.cli("members", "-o", "json"))["members"]
         return {each["name"]: each["state"] for each in listed}
 
     def is_ready(self):
-        """Whether the probe of an orchestrator gets a good answer, from outside the container."""
+        """Return whether the readiness probe succeeds from outside the container."""
         connection = HTTPConnection(self.address, 7849, timeout=5)
         try:
             connection.request("GET", "/readyz")
@@ -115,7 +119,7 @@ class Container:
             connection.close()
 
     def kill(self):
-        """End the agent, and then what runs it, which would tell the agent to leave."""
+        """Kill the agent first, so that stopping its runtime does not make it leave gracefully."""
         if self.process.poll() is None:
             for each in reversed(psutil.Process(self.process.pid).children(recursive=True)):
                 with suppress(psutil.NoSuchProcess):
@@ -125,7 +129,7 @@ class Container:
 
 
 def main(folder):
-    """Run three containers, kill one, and make it anew with its volume."""
+    """Run three containers, kill one, and recreate it with its volume."""
     folder, secret = Path(folder), new_secret()
     engine = Engine(folder)
     with ExitStack() as stack:

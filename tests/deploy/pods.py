@@ -1,6 +1,7 @@
-"""The StatefulSet of `deploy/kubernetes`, carried out without Kubernetes: each pod is an agent in a
-network of its own, at a bridge, with the name, the variables and the probes of the manifest. A pod
-that is replaced gets another address and an empty volume.
+"""Runs the StatefulSet in `deploy/kubernetes` without Kubernetes.
+
+Each pod is an agent in its own network namespace, with the name, variables and probes of the
+manifest. A replaced pod gets a new address and an empty volume.
 """
 
 import json
@@ -29,7 +30,7 @@ def manifests():
 
 
 def make_bridge():
-    """The network of the node, in which `plug_in` gives each pod a place."""
+    """Create the bridge to which `plug_in` connects the pods."""
     for line in (
         "link add pods type bridge",
         "address add 10.9.0.1/24 dev pods",
@@ -43,7 +44,7 @@ def address_of(number):
 
 
 def plug_in(process, number):
-    """Connect the network of a process that `unshare` starts, and return its address."""
+    """Connect the network namespace of a process to the bridge, and return its address."""
     card, network = f"pod-{number}", f"/proc/{process.pid}/ns/net"
     until(lambda: os.readlink(network) != os.readlink("/proc/self/ns/net"))
     run("ip", "link", "add", card, "type", "veth", "peer", "name", "eth0", "netns", process.pid)
@@ -54,7 +55,7 @@ def plug_in(process, number):
 
 
 class Pods:
-    """Those of the manifest, in a folder of their own."""
+    """The pods of the manifest, with their files in one directory."""
 
     def __init__(self, folder, stack):
         self.folder, self.stack = folder, stack
@@ -65,7 +66,7 @@ class Pods:
         self.ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
         self.addresses, self.processes, self.started = {}, {}, 0
         (folder / "secret").write_text(new_secret())
-        # The name server of the cluster: it knows pods that are not ready, too.
+        # Imitate the cluster's DNS, which also lists pods that are not ready.
         assert service["spec"]["publishNotReadyAddresses"]
         self.names = folder / "hosts"
         self.names.write_text("127.0.0.1 localhost\n")
@@ -73,7 +74,7 @@ class Pods:
         make_bridge()
 
     def start(self, index, release=None):
-        """Start a pod, with another release where one is given."""
+        """Start a pod, optionally with a different release."""
         self.started += 1
         address = address_of(self.started)
         name = f"{self.service}-{index}"
@@ -96,7 +97,7 @@ class Pods:
         process.stdin.flush()
 
     def variables(self, address, name):
-        """The settings: those of the image, then those of the manifest."""
+        """Return the environment of the image, overridden by the environment of the manifest."""
         found = {}
         for instruction, argument in instructions((ROOT / "Dockerfile").read_text()):
             if instruction == "ENV":
@@ -109,14 +110,15 @@ class Pods:
         return found | {
             "COTERIE_SECRET_FILE": str(self.folder / "secret"),
             "COTERIE_DATA_DIR": str(self.folder / f"volume-{self.started}"),
-            "COTERIE_HTTP": f"unix:{self.folder}/{name}.sock",  # for the writer, outside
+            # The writer connects from outside the pod.
+            "COTERIE_HTTP": f"unix:{self.folder}/{name}.sock",
         }
 
     def client(self, index):
         return Client(f"unix:{self.folder}/{self.service}-{index}.sock")
 
     def passes(self, index, probe):
-        """Whether a probe of the manifest gets a good answer, from outside the pod."""
+        """Return whether a probe of the manifest succeeds from outside the pod."""
         question = self.container[probe]["httpGet"]
         seconds = self.container[probe].get("timeoutSeconds", 1)
         host, port = self.addresses[index], self.ports[question["port"]]
@@ -130,14 +132,14 @@ class Pods:
             connection.close()
 
     def stop(self, index):
-        """The exit code of a pod that is told to end."""
+        """Terminate a pod and return its exit code."""
         process = self.processes[index]
         process.send_signal(signal.SIGTERM)
         return process.wait(self.template["terminationGracePeriodSeconds"])
 
 
 def write(pods, ended, acknowledged):
-    """Write to one pod after the other, and note what each has confirmed."""
+    """Write to each pod in turn, and record the acknowledged writes."""
     number = 0
     while not ended.wait(0.005):
         number += 1
@@ -145,12 +147,13 @@ def write(pods, ended, acknowledged):
             with pods.client(number % pods.number) as client:
                 client.request("PUT", "v1", "maps", "kept", f"{number}", body=f"{number}")
         except (AgentUnreachableError, AgentProblemError):
-            continue  # it leaves, or is not there
+            # The pod is leaving or is down.
+            continue
         acknowledged[f"{number}"] = number
 
 
 def main(folder, release):
-    """Replace all pods, the last first, each when the one before is ready."""
+    """Replace the pods in reverse order, waiting for each to become ready."""
     acknowledged, ended, codes = {}, threading.Event(), []
     with ExitStack() as stack:
         pods = Pods(Path(folder), stack)

@@ -1,4 +1,4 @@
-"""The alert rules, by Prometheus' own tool: each fires for its reason, and for no other one."""
+"""Checks with promtool that each alert fires for its own cause and for no other."""
 
 import json
 import re
@@ -15,15 +15,18 @@ PROMTOOL = shutil.which("promtool")
 needs_promtool = pytest.mark.needs("promtool")
 
 AGENT = 'job="coterie",instance="a"'
-WELL = {
+HEALTHY = {
     "up": "1x60",
     "coterie_ready": "1x60",
     'coterie_quorum{state="majority"}': "1x60",
     'coterie_quorum{state="minority"}': "0x60",
     "coterie_converged": "1x60",
-    "coterie_time_seconds": "0.2+60x60",  # the first value is of 1970
-    "coterie_health_score": "0x20 1 0x39",  # one probe without an answer
-    "coterie_name_conflicts_total": "0 2x59",  # as after a restart without a data directory
+    # promtool's clock starts in 1970.
+    "coterie_time_seconds": "0.2+60x60",
+    # A single probe is unanswered.
+    "coterie_health_score": "0x20 1 0x39",
+    # This happens after a restart without a data directory.
+    "coterie_name_conflicts_total": "0 2x59",
     "coterie_refutations_total": "0x20 1x39",
     'coterie_dropped_messages_total{reason="unopened"}': "0x60",
     'coterie_dropped_messages_total{reason="forged"}': "0x60",
@@ -44,7 +47,7 @@ WELL = {
     'coterie_disk_commit_seconds_bucket{le="+Inf"}': "0+60x60",
     "coterie_http_certificate_expiry_seconds": "7776000x60",
 }
-"""An hour of a cluster that is well: there is a value a minute."""
+"""One hour of metrics of a healthy cluster, with one sample per minute."""
 
 REASONS = {
     "CoterieAgentDown": {"up": "1x50 0x9"},
@@ -70,14 +73,14 @@ REASONS = {
 
 
 def series(name, values):
-    """A series of one agent, as promtool has it."""
+    """Return a time series of one agent in promtool's format."""
     name, _, labels = name.partition("{")
     return {"series": f"{name}{{{AGENT}{',' + labels if labels else '}'}", "values": values}
 
 
 def firing(alert, changed):
-    """The case that this alert fires at the end of an hour with these values, and no other does."""
-    values = WELL | changed
+    """Return a promtool case in which these values fire this alert and no other."""
+    values = HEALTHY | changed
     return {
         "interval": "1m",
         "name": str(alert),
@@ -93,11 +96,13 @@ def firing(alert, changed):
 
 
 @needs_promtool
-def test_each_alert_fires_for_its_reason_alone(tmp_path):
+def test_each_alert_fires_only_for_its_own_cause(tmp_path):
     cases = [firing(None, {}), *(firing(alert, REASONS[alert]) for alert in REASONS)]
-    constant = firing(None, {"coterie_converged": "0x60"})  # it never is, while all write
+    # A cluster never converges while all members write.
+    constant = firing(None, {"coterie_converged": "0x60"})
     test = {"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [*cases, constant]}
-    (tmp_path / "test.yml").write_text(json.dumps(test), "utf-8")  # any JSON is YAML
+    # JSON is valid YAML.
+    (tmp_path / "test.yml").write_text(json.dumps(test), "utf-8")
     done = subprocess.run(
         [PROMTOOL, "test", "rules", tmp_path / "test.yml"],
         capture_output=True, text=True, timeout=60, check=False,
@@ -105,7 +110,7 @@ def test_each_alert_fires_for_its_reason_alone(tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_page_says_what_to_do_for_each_alert():
+def test_manual_has_a_remedy_for_each_alert():
     alerts = re.findall(r"- alert: (\w+)", RULES.read_text("utf-8"))
     page = (ROOT / "docs" / "metrics.md").read_text("utf-8")
     assert alerts == re.findall(r"^\| `(Coterie\w+)` \| .+ \| .+ \|$", page, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""The Dockerfile: its form, and the image that its steps make."""
+"""Lints the Dockerfile, and runs the image that it describes."""
 
 import json
 import re
@@ -16,15 +16,15 @@ DOCKERFILE = (ROOT / "Dockerfile").read_text()
 HADOLINT = Path(sys.executable).with_name("hadolint")
 
 
-def test_the_linter_has_no_complaint():
+def test_dockerfile_passes_hadolint():
     done = subprocess.run(
         [HADOLINT, ROOT / "Dockerfile"], capture_output=True, text=True, check=False
     )
     assert (done.returncode, done.stdout) == (0, "")
 
 
-def test_the_image_gets_all_that_the_package_is_built_from():
-    """And nothing else, such as secrets that lie in a clone."""
+def test_build_context_has_exactly_the_package_sources():
+    """Check that nothing else, such as a secret in a clone, enters the image."""
     _, everything, *rest = (ROOT / ".dockerignore").read_text().splitlines()
     allowed = {line.removeprefix("!") for line in rest if line.startswith("!")}
     project = (ROOT / "pyproject.toml").read_text()
@@ -34,7 +34,7 @@ def test_the_image_gets_all_that_the_package_is_built_from():
     assert allowed == needed | {"LICENSE", "README.md", "pyproject.toml", "requirements.lock"}
 
 
-async def test_the_health_check_tells_a_healthy_agent_from_none():
+async def test_health_check_passes_only_with_a_healthy_agent():
     said = dict(instructions(DOCKERFILE))
     _, program, code = json.loads(said["HEALTHCHECK"].partition(" CMD ")[2])
     port = re.search("COTERIE_HEALTH=0.0.0.0:([0-9]+)", said["ENV"])[1]
@@ -57,7 +57,7 @@ def can_mount():
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not can_mount(), reason="it takes Linux and root to lay files over others")
-def test_the_steps_make_a_container_that_runs(tmp_path):
+def test_dockerfile_produces_a_working_container(tmp_path):
     line = ["unshare", "--mount", sys.executable, "-m", "tests.deploy.container", tmp_path]
     done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -1,6 +1,4 @@
-"""From release 0.1.0 to this one, with the agents of both: a rollout stops at its first member, and
-after a stop of all members the data is there.
-"""
+"""Upgrades from release 0.1.0: a rolling upgrade stalls safely, and a full stop keeps the data."""
 
 import os
 import subprocess
@@ -17,15 +15,15 @@ from tests.deploy.container import ROOT
 from tests.node.waiting import until
 
 COMMIT = "410f4fc"
-"""What was released as 0.1.0."""
+"""The commit of release 0.1.0."""
 
 START = "import sys; from node.command import main; sys.exit(main())"
-"""Its packages have other names."""
+"""Release 0.1.0 has different package names."""
 
 
 @pytest.fixture
 def first_release(tmp_path):
-    """A folder with its packages."""
+    """Return a directory with the packages of release 0.1.0."""
     line = ["git", "archive", COMMIT, "crdt", "gossip", "node", "pyproject.toml"]
     done = subprocess.run(line, cwd=ROOT, capture_output=True, check=False)
     if done.returncode:
@@ -92,7 +90,7 @@ def members(tmp_path):
 
 
 @pytest.mark.long
-def test_a_rollout_from_the_first_release_stops_and_loses_nothing(members, first_release):
+def test_rolling_upgrade_from_0_1_stalls_without_losing_data(members, first_release):
     for member in members:
         member.start(members, first_release)
     members[0].client.request("POST", "v1", "counters", "visits", body='{"increment": 5}')

@@ -1,4 +1,4 @@
-"""Containers of the image: they are one cluster, also when one is killed and made anew."""
+"""Containers of the image form one cluster, also after one is killed and recreated."""
 
 import json
 import os
@@ -20,14 +20,15 @@ MISSING = [tool for tool in ("buildah", "debootstrap") if shutil.which(tool) is 
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can build an image without an engine")
 @pytest.mark.skipif(bool(MISSING), reason=f"not installed: {' and '.join(MISSING)}")
-def test_containers_of_the_image_go_on_after_a_kill(tmp_path):
+def test_killed_container_rejoins_with_its_volume(tmp_path):
     build(tmp_path)
     line = [*OWN, sys.executable, "-m", "tests.deploy.image", tmp_path]
     done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {
         "checks": [0, 0, 0],
-        "members": ["container-1", "container-2", "container-3"],  # and not container-4
+        # The recreated container keeps its name instead of becoming container-4.
+        "members": ["container-1", "container-2", "container-3"],
         "kept": {"before": 1, "meanwhile": 2},
     }
     shutil.rmtree(tmp_path)

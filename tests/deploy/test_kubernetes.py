@@ -1,4 +1,4 @@
-"""The manifests: valid for Kubernetes, at one with the agent, and good for a rolling upgrade."""
+"""The manifests are valid, match the agent's settings, and support a rolling upgrade."""
 
 import json
 import subprocess
@@ -10,23 +10,21 @@ import pytest
 from coterie import __version__
 from coterie.node import Config
 from coterie.node.config import ENVIRONMENT
-from tests.agent.test_upgrade import later
+from tests.agent.test_upgrade import later  # noqa: F401
 from tests.deploy.container import ROOT, instructions
 from tests.deploy.pods import manifests
 from tests.node.test_udp import UNSHARE, networks
 
 RELEASES = ["1.30", kubernetes_validate.latest_version()]
 
-assert later  # a fixture
-
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("kind", ["Service", "PodDisruptionBudget", "StatefulSet"])
-def test_kubernetes_accepts_the_manifests(kind, release):
+def test_manifests_match_the_kubernetes_schemas(kind, release):
     kubernetes_validate.validate(manifests()[kind], release, strict=True)
 
 
-def test_the_parts_of_the_manifests_fit_each_other():
+def test_manifests_are_consistent_with_each_other():
     stateful, service = manifests()["StatefulSet"]["spec"], manifests()["Service"]["spec"]
     labels = stateful["template"]["metadata"]["labels"]
     budget = manifests()["PodDisruptionBudget"]["spec"]
@@ -46,7 +44,7 @@ def test_the_parts_of_the_manifests_fit_each_other():
     assert str(pod["securityContext"]["runAsUser"]) == image["USER"]
 
 
-def test_the_agent_takes_the_settings_of_the_manifests(tmp_path):
+def test_agent_accepts_the_settings_of_the_manifests(tmp_path):
     (container,) = manifests()["StatefulSet"]["spec"]["template"]["spec"]["containers"]
     given = {each["name"]: each.get("value", "10.9.0.2") for each in container["env"]}
     assert given.keys() <= {*ENVIRONMENT, "COTERIE_SECRET_FILE"}
@@ -59,8 +57,8 @@ def test_the_agent_takes_the_settings_of_the_manifests(tmp_path):
 @networks
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_a_rolling_upgrade_loses_nothing(tmp_path, later):
-    """Also when each member comes back without its volume, and at another address."""
+def test_rolling_upgrade_loses_no_write(tmp_path, later):  # noqa: F811
+    """Replace each pod with a pod that has an empty volume and a new address."""
     line = [
         *UNSHARE,
         "--mount",

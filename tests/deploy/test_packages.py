@@ -1,4 +1,4 @@
-"""What the wheel and the sdist contain."""
+"""Checks the contents of the wheel and the sdist."""
 
 import ast
 import re
@@ -20,7 +20,7 @@ SUFFIXES = {
 
 
 def built(kind, folder):
-    """The files of a package of this tree, each with its content."""
+    """Build a distribution of this tree, and return its files with their contents."""
     build = f"from hatchling.build import build_{kind} as b; import sys; print(b(sys.argv[1]))"
     line = [sys.executable, "-c", build, folder]
     done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, check=True)
@@ -33,14 +33,14 @@ def wheel(tmp_path_factory):
         yield archive
 
 
-def test_a_wheel_has_the_package_and_nothing_else(wheel):
+def test_wheel_contains_only_the_package(wheel):
     names = [name for name in wheel.namelist() if ".dist-info/" not in name]
     assert "coterie/py.typed" in names
     assert not [name for name in names if re.search("/tests?[/_]|bench|__pycache__|/[.]", name)]
     assert {re.search(r"\.\w+$", name)[0] for name in names} <= SUFFIXES
 
 
-def test_a_wheel_says_what_it_is(wheel):
+def test_wheel_has_complete_metadata(wheel):
     (name,) = [name for name in wheel.namelist() if name.endswith("/METADATA")]
     said = BytesParser().parsebytes(wheel.read(name))
     assert (said["Name"], said["License-Expression"]) == ("coterie", "Apache-2.0")
@@ -50,7 +50,7 @@ def test_a_wheel_says_what_it_is(wheel):
 
 
 def imported(source):
-    """The packages that a module imports, wherever in it."""
+    """Return the packages that a module imports at any level."""
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):
             yield from (each.name.partition(".")[0] for each in node.names)
@@ -58,8 +58,8 @@ def imported(source):
             yield node.module.partition(".")[0]
 
 
-def test_whoever_installs_a_wheel_with_its_extras_gets_all_that_it_imports(wheel):
-    """Here it would be found anyhow, since tests need it too."""
+def test_dependencies_and_extras_cover_every_import(wheel):
+    """Check the metadata, because the test environment would hide a missing dependency."""
     (about,) = [name for name in wheel.namelist() if name.endswith("/METADATA")]
     needed = BytesParser().parsebytes(wheel.read(about)).get_all("Requires-Dist")
     promised = {
@@ -74,11 +74,11 @@ def test_whoever_installs_a_wheel_with_its_extras_gets_all_that_it_imports(wheel
         name for name in used if not promised & {maker.lower() for maker in makers.get(name, [])}
     }
     own = {"coterie", "coterie_pytest"}
-    assert missing - own == {"hyperframe", "pytest"}  # with h2, and where our plugin is loaded
+    # These come with h2, or are present wherever the pytest plugin is loaded.
+    assert missing - own == {"hyperframe", "pytest"}
 
 
-def test_an_sdist_has_what_a_clone_has(tmp_path):
-    """So a release can be built and tested from it."""
+def test_sdist_contains_the_files_of_a_clone(tmp_path):
     with tarfile.open(built("sdist", tmp_path)) as archive:
         found = {name.partition("/")[2] for name in archive.getnames()}
     folders = "crdt gossip node agent cli sim adapters bench tests docs examples deploy".split()
@@ -91,8 +91,8 @@ def test_an_sdist_has_what_a_clone_has(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_a_release_is_complete_and_can_be_installed_from_files(tmp_path):
-    """The script ends with an error where it cannot."""
+def test_release_is_complete_and_installs_offline(tmp_path):
+    """Run the release script, which fails if the installation does."""
     done = subprocess.run(
         [sys.executable, "deploy/release.py", tmp_path / "dist"],
         cwd=ROOT, capture_output=True, text=True, check=False,

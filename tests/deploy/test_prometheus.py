@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes a real cluster, and has an answer for every panel of the board."""
+"""A real Prometheus scrapes a real cluster, and has data for every dashboard panel."""
 
 import json
 import shutil
@@ -19,12 +19,12 @@ PROMETHEUS, PROMTOOL = shutil.which("prometheus"), shutil.which("promtool")
 
 pytestmark = pytest.mark.needs("prometheus", "promtool")
 
-ONLY_IN_TROUBLE = {"Missing members", "Dropped and undelivered"}
-"""The panels without values in a cluster that is well."""
+EMPTY_WHEN_HEALTHY = {"Missing members", "Dropped and undelivered"}
+"""The panels that have no data in a healthy cluster."""
 
 
 class Prometheus:
-    """A server that scrapes some agents all the time, in a directory of its own."""
+    """A Prometheus server that continuously scrapes some agents."""
 
     def __init__(self, directory, agents):
         with socket.create_server(("127.0.0.1", 0)) as free:
@@ -53,7 +53,7 @@ class Prometheus:
         self.process.wait()
 
     def get(self, path, **query):
-        """The data of an answer; None while there is none."""
+        """Return the data of an API response, or None if the server does not respond yet."""
         try:
             with urlopen(f"http://{self.address}{path}?{urlencode(query)}", timeout=10) as answer:
                 return json.load(answer)["data"]
@@ -62,7 +62,7 @@ class Prometheus:
             return None
 
     def ask(self, expression):
-        """The values of an expression, each with its labels in order."""
+        """Evaluate an expression, and return its values by their sorted labels."""
         data = self.get("/api/v1/query", query=expression) or {"result": []}
         return {
             tuple(label for _, label in sorted(each["metric"].items())): float(each["value"][1])
@@ -85,7 +85,7 @@ def cluster():
         made.close(keep_logs=False)
 
 
-def test_a_cluster_is_watched(cluster, tmp_path):
+def test_prometheus_scrapes_a_cluster(cluster, tmp_path):
     first, _, last = cluster.agents
     targets = [agent.http.removeprefix("http://") for agent in cluster.agents]
     with Prometheus(tmp_path, targets) as prometheus:
@@ -111,7 +111,7 @@ def test_a_cluster_is_watched(cluster, tmp_path):
 
 
 def check_names(agent):
-    """Prometheus' own tool has nothing to say against the names and types."""
+    """Check the metric names and types with promtool."""
     with urlopen(f"{agent.http}/metrics", timeout=10) as answer:
         done = subprocess.run(
             [PROMTOOL, "check", "metrics"],
@@ -121,7 +121,7 @@ def check_names(agent):
 
 
 def check_board(prometheus):
-    """Each query of the board has an answer."""
+    """Check that each query of the dashboard returns data."""
     board = json.loads((DEPLOY / "grafana" / "coterie.json").read_text("utf-8"))
     here = {"$job": "coterie", "$instance": ".*", "$__rate_interval": "5s"}
     for panel in board["panels"]:
@@ -130,7 +130,7 @@ def check_board(prometheus):
             for name, value in here.items():
                 expression = expression.replace(name, value)
             assert "$" not in expression
-            if panel["title"] in ONLY_IN_TROUBLE or "_limit_" in expression:
+            if panel["title"] in EMPTY_WHEN_HEALTHY or "_limit_" in expression:
                 assert prometheus.get("/api/v1/query", query=expression) is not None, expression
             else:
                 until(lambda query=expression: prometheus.ask(query))

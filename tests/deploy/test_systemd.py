@@ -1,4 +1,4 @@
-"""An agent as a service of systemd: what it tells the manager, and the unit that is delivered."""
+"""Checks the agent's systemd notifications and the shipped unit file."""
 
 import re
 import shutil
@@ -26,7 +26,7 @@ Manager = tuple[socket.socket, str]
 
 @pytest.fixture(params=["path", "abstract"])
 def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Manager]:
-    """The socket at which systemd listens, and what it puts into the environment."""
+    """Provide the notification socket and the environment variables of systemd."""
     name = str(tmp_path / "notify")
     place = name if request.param == "path" else "@" + name
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
@@ -37,7 +37,7 @@ def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Manager]
 
 @pytest.fixture
 def agent(manager: Manager, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """An agent that has to give a sign of life every 0.2 s, and logs to `log`."""
+    """Start an agent with a watchdog interval of 0.2 seconds that logs to `log`."""
     given = {"NOTIFY_SOCKET": manager[1], "WATCHDOG_USEC": "200000", "PATH": "/usr/bin"}
     with (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen(AGENT, env=given, stderr=log, cwd=tmp_path)
@@ -46,8 +46,8 @@ def agent(manager: Manager, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]
     process.wait()
 
 
-def heard(listener: socket.socket, line: str) -> list[str]:
-    """What arrives, up to this line."""
+def received_until(listener: socket.socket, line: str) -> list[str]:
+    """Return the notifications that arrive up to a given line."""
     lines = [listener.recv(4096).decode()]
     while lines[-1] != line:
         lines.append(listener.recv(4096).decode())
@@ -55,35 +55,36 @@ def heard(listener: socket.socket, line: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_an_agent_tells_when_it_is_ready_works_and_leaves(
+def test_agent_reports_readiness_liveness_and_shutdown(
     manager: Manager, agent: subprocess.Popen[bytes]
 ) -> None:
     listener, _ = manager
-    heard(listener, "READY=1")
+    received_until(listener, "READY=1")
     for _ in range(5):
-        heard(listener, "WATCHDOG=1")
+        received_until(listener, "WATCHDOG=1")
     agent.send_signal(signal.SIGTERM)
-    heard(listener, "STOPPING=1")
+    received_until(listener, "STOPPING=1")
     assert agent.wait(30) == 0
 
 
 @pytest.mark.slow
-def test_the_log_shows_where_an_agent_hung(
+def test_log_shows_the_stack_of_a_hung_agent(
     manager: Manager, agent: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
-    heard(manager[0], "READY=1")
-    agent.send_signal(signal.SIGABRT)  # as systemd does
+    received_until(manager[0], "READY=1")
+    # systemd does the same.
+    agent.send_signal(signal.SIGABRT)
     assert agent.wait(30) == -signal.SIGABRT
     assert "Fatal Python error: Aborted" in (tmp_path / "log").read_text()
 
 
-def test_the_status_is_told_once_for_each_change(manager: Manager) -> None:
+def test_status_is_sent_once_per_change(manager: Manager) -> None:
     listener, place = manager
     supervisor = Supervisor({"NOTIFY_SOCKET": place})
     for text in ("waiting", "waiting", "two\nlines"):
         supervisor.status(text)
     supervisor.ready()
-    assert heard(listener, "READY=1") == ["STATUS=waiting", "STATUS=two lines", "READY=1"]
+    assert received_until(listener, "READY=1") == ["STATUS=waiting", "STATUS=two lines", "READY=1"]
 
 
 @pytest.mark.parametrize(
@@ -96,11 +97,11 @@ def test_the_status_is_told_once_for_each_change(manager: Manager) -> None:
         {"NOTIFY_SOCKET": "@x", "WATCHDOG_USEC": "soon"},
     ],
 )
-def test_nobody_waits_for_a_sign_of_life(environ: dict[str, str]) -> None:
+def test_agent_sends_no_keepalive_without_a_watchdog(environ: dict[str, str]) -> None:
     assert Supervisor(environ).patience is None
 
 
-def test_a_manager_that_is_gone_harms_nothing(
+def test_missing_service_manager_is_harmless(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     Supervisor({"NOTIFY_SOCKET": str(tmp_path / "gone")}).ready()

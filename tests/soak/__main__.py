@@ -1,9 +1,9 @@
-"""Real agents to which everything happens at once, for minutes: `make soak`.
+"""The soak test (`make soak`): real agents under load and faults, for several minutes.
 
-Users write, read, ask and hang up all the time (`load`), while agents are restarted, killed, cut
-off from each other, and lose their data directories. After each round the users rest. Then all
-agents have to agree and to hold what was acknowledged, and nothing may have grown (`growth`). No
-agent that ran may ever be declared failed. What is otherwise is printed, and the program ends with
+Clients write, read, query and disconnect continuously (`load`), while agents are restarted, killed,
+partitioned and deprived of their data directories. The clients pause after each round. All agents
+must then agree and have every acknowledged write, and no resource may have grown (`growth`). A
+running agent must never be declared failed. The program prints each violation and exits with status
 1.
 """
 
@@ -25,22 +25,22 @@ from tests.soak.growth import Member, figures, grown
 from tests.soak.load import Load, wait_for
 
 VETERANS = 2
-"""The agents that are never restarted: theirs are the figures that must not grow."""
+"""The agents that are never restarted, and whose resource usage must not grow."""
 
-CUT = 5.0
-"""Seconds of a partition: the members of both sides are declared failed after some three."""
+PARTITION_SECONDS = 5.0
+"""The duration of a partition in seconds. Failures are declared after about three seconds."""
 
-SETTLED = 60.0
-"""Seconds in which agents have to be ready, agree, or end. One that has lost its data may take half
-of that on a busy machine.
+SETTLE_TIMEOUT_SECONDS = 60.0
+"""The timeout in seconds for agents to become ready, converge or exit. An agent that has lost its
+data can need half of this time on a busy host.
 """
 
-NOTICED = 1.0
-"""Seconds after an incident in which agents may still log it."""
+LOG_DELAY_SECONDS = 1.0
+"""How many seconds after an incident agents may still log it."""
 
 
 class Soak:
-    """A cluster, its users, and what went wrong."""
+    """A cluster, its clients, and the violations found so far."""
 
     def __init__(self, seed: int) -> None:
         self.findings: list[str] = []
@@ -50,10 +50,10 @@ class Soak:
         self.movable = self.agents[VETERANS:]
         self.load = Load(self.agents, VETERANS, seed, self.findings.append)
         self.excused: list[tuple[float, float, set[str]]] = []
-        """From when to when which members could be taken for failed."""
+        """The periods in which particular members may be declared failed."""
 
     def run(self, seconds: float) -> list[str]:
-        """Play rounds for so long, at least two, and return what went wrong."""
+        """Run rounds for the given time, but at least two, and return the violations."""
         until = time.monotonic() + seconds
         with ExitStack() as stack:
             stack.callback(self.end)
@@ -73,22 +73,23 @@ class Soak:
                     self.agree()
                     rounds += 1
                     now = self.settled(before, self.load.done["writes"] - writes)
-                    if rounds == 1:  # the first one has warmed everything up
+                    # The first round is the warm-up.
+                    if rounds == 1:
                         before, writes = now, self.load.done["writes"]
                     print(f"round {rounds}: {dict(self.load.done)}", *now, sep="\n  ", flush=True)
             self.judge()
         return self.findings
 
     def end(self) -> None:
-        """End all agents. Their logs stay if something went wrong."""
+        """Stop all agents, and keep their logs if there was a violation."""
         self.cluster.close(keep_logs=bool(self.findings))
         if self.findings:
             print(f"logs: {self.cluster.directory}")
 
-    # What happens to agents.
+    # Faults.
 
     def start(self, agent: Agent) -> None:
-        """Start an agent, and wait until the next one may go."""
+        """Start an agent, and wait until it is ready."""
         agent.start(join=[other.gossip for other in self.agents if other.gossip])
         self.expect(lambda: is_ready(agent), f"{agent.name} is ready")
 
@@ -96,7 +97,7 @@ class Soak:
         """Restart agents one by one."""
         for agent in self.movable:
             agent.end()
-            agent.wait(SETTLED)
+            agent.wait(SETTLE_TIMEOUT_SECONDS)
             self.expect(lambda agent=agent: agent.pid is None, f"{agent.name} has left")
             self.start(agent)
 
@@ -108,20 +109,20 @@ class Soak:
             self.start(agent)
 
     def cut(self) -> None:
-        """Cut the cluster in two, and heal it."""
+        """Partition the cluster, then heal it."""
         side = [self.agents[0], self.random.choice(self.movable)]
         rest = [agent for agent in self.agents if agent not in side]
         with self.excuse(self.inside.name, *(agent.name for agent in self.agents)):
             self.inside.block([agent.gossip for agent in rest])
             for agent in self.agents:
                 block(agent, rest if agent in side else [*side, self.inside])
-            time.sleep(CUT)
+            time.sleep(PARTITION_SECONDS)
             self.inside.block([])
             self.cluster.heal()
             self.expect(self.is_together, "all are together after a partition")
 
     def lose_folder(self) -> None:
-        """Delete the data directory of an agent: it has to notice, and to leave."""
+        """Delete the data directory of an agent, which must notice and leave."""
         agent = self.random.choice(self.movable)
         with self.excuse(agent.name):
             shutil.rmtree(agent.directory / agent.name)
@@ -131,25 +132,25 @@ class Soak:
 
     @contextmanager
     def excuse(self, *names: str) -> Iterator[None]:
-        """Members that may be taken for failed during the block."""
+        """Allow these members to be declared failed during the block."""
         began = time.time()
         yield
-        self.excused.append((began, time.time() + NOTICED, set(names)))
+        self.excused.append((began, time.time() + LOG_DELAY_SECONDS, set(names)))
 
-    # What has to be true.
+    # Checks.
 
     def expect(self, holds: Callable[[], bool], what: str) -> None:
-        """Note it when something does not come true in time."""
-        if not wait_for(holds, SETTLED):
-            self.findings.append(f"not within {SETTLED:g} s: {what}")
+        """Record a violation if a condition does not become true in time."""
+        if not wait_for(holds, SETTLE_TIMEOUT_SECONDS):
+            self.findings.append(f"not within {SETTLE_TIMEOUT_SECONDS:g} s: {what}")
 
     def is_together(self) -> bool:
-        """Whether each agent sees all others alive."""
+        """Return whether every agent lists all members as alive."""
         views = self.cluster.views().values()
         return all(view and set(view.states.values()) == {"alive"} for view in views)
 
     def agree(self) -> None:
-        """All agents hold the same, and all that was acknowledged."""
+        """Check that all agents have the same data, including every acknowledged write."""
 
         def is_one() -> bool:
             views = self.cluster.views().values()
@@ -160,11 +161,14 @@ class Soak:
             self.findings += self.load.losses(agent)
 
     def settled(self, before: Sequence[dict[str, float]], writes: int) -> list[dict[str, float]]:
-        """The figures of the veterans. Connections that were just closed may take a moment."""
+        """Return the resource usage of the long-running agents, once closed connections are
+        gone.
+        """
         now: list[dict[str, float]] = []
         found: list[str] = []
         for agent in self.agents:
-            agent._hang_up()  # our own connections are no growth
+            # The test's own connections must not count as growth.
+            agent._hang_up()
 
         def is_small() -> bool:
             now[:] = [figures(agent) for agent in self.agents[:VETERANS]]
@@ -176,12 +180,12 @@ class Soak:
             found[:] += self.inside.excess(len(self.agents) + 1)
             return not found
 
-        if not wait_for(is_small, SETTLED):
+        if not wait_for(is_small, SETTLE_TIMEOUT_SECONDS):
             self.findings += found
         return now
 
     def judge(self) -> None:
-        """No agent that ran was declared failed, by the logs of all."""
+        """Check in the logs that no running agent was declared failed."""
         for agent in self.agents:
             journal = Journal(agent.log)
             journal.read()
@@ -195,7 +199,7 @@ class Soak:
 
 
 def is_ready(agent: Agent) -> bool:
-    """Whether `/readyz` is 200."""
+    """Return whether `/readyz` responds with 200."""
     with suppress(AgentUnreachableError, AgentProblemError):
         return agent.is_ready() and agent.client.get("readyz")["status"] == "ready"
     return False

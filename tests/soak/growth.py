@@ -1,4 +1,6 @@
-"""What must not grow while an agent runs: memory, descriptors, threads, files, and tables."""
+"""Measures what must not grow in a running agent: memory, descriptors, threads, files and
+tables.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +19,16 @@ from coterie.node import Config, Node
 from coterie.sim.invariants.bounds import excess
 
 SLACK = {"MiB of memory": 6.0, "MiB on the disk": 6.0}
-"""How much a figure may grow: allocators and journals take what they need in steps. Others may not
-grow at all.
+"""The allowed growth of each measurement, because allocators and journals grow in steps.
+Measurements that are not listed must not grow.
 """
 
 EVENT_MIB = 500 / 2**20
-"""What each write may add to memory and disk: the log of events is not shortened."""
+"""The memory and disk space that each write may add while the update log is not truncated."""
 
 
 def figures(agent: Agent) -> dict[str, float]:
-    """The figures of one agent."""
+    """Return the resource usage of an agent."""
     process = Path(f"/proc/{agent.pid}")
     lines = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
     data = [path for path in (agent.directory / agent.name).rglob("*") if path.is_file()]
@@ -40,7 +42,7 @@ def figures(agent: Agent) -> dict[str, float]:
 
 
 def grown(before: Mapping[str, float], now: Mapping[str, float], writes: int) -> list[str]:
-    """The figures that have grown by more than they may."""
+    """Return the measurements that have grown more than allowed."""
     found = []
     for name, figure in now.items():
         slack = SLACK.get(name)
@@ -51,7 +53,7 @@ def grown(before: Mapping[str, float], now: Mapping[str, float], writes: int) ->
 
 
 class Member(threading.Thread):
-    """A member inside this process: it answers queries, and its tables can be looked at."""
+    """An in-process member that responds to queries, and whose tables can be inspected."""
 
     def __init__(self, join: str, secret: str) -> None:
         super().__init__(name="inside")
@@ -73,7 +75,7 @@ class Member(threading.Thread):
         self.join()
 
     def run(self) -> None:
-        """Be a member until the end of the block."""
+        """Run the member until the block exits."""
         trio.run(self._live)
 
     async def _live(self) -> None:
@@ -85,21 +87,22 @@ class Member(threading.Thread):
 
     @property
     def gossip(self) -> str:
-        """Its address."""
+        """The gossip address."""
         assert self._node is not None
         return str(self._node.address)
 
     def block(self, addresses: list[str]) -> None:
-        """Ignore these addresses, and no others."""
+        """Drop traffic from exactly these addresses."""
         assert self._node is not None
         others = [Address.parse(address) for address in addresses]
         trio.from_thread.run_sync(self._node.block, others, trio_token=self._token)
 
     def excess(self, members: int) -> list[str]:
-        """The tables that are larger than they may be in a cluster of so many members."""
+        """Return the tables that exceed their bounds for the given cluster size."""
         return trio.from_thread.run_sync(self._excess, members, trio_token=self._token)
 
     def _excess(self, members: int) -> list[str]:
         assert self._node is not None
-        host = SimpleNamespace(inbox=())  # of the simulator; a real socket has the datagrams
+        # Only simulated hosts have an inbox.
+        host = SimpleNamespace(inbox=())
         return list(excess(host, self._node._started(), members))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What the users of a soak do all the time: each worker repeats one kind of request."""
+"""The client load of the soak test. Each worker repeats one kind of request."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from coterie.agent.client import AgentProblemError, AgentUnreachableError, Clien
 from coterie.cli.demo.cluster import Agent
 
 KEYS = 50
-"""The entries that are written again and again: what is kept must not grow."""
+"""The number of entries that are overwritten repeatedly. The stored data must not grow."""
 
 LARGE = 20_000
-"""The entries of the map that is read as a whole."""
+"""The number of entries in the map that is read in full."""
 
 STALLED = 4
-"""Readers that stand still at a time."""
+"""The number of concurrently stalled readers."""
 
 TIMEOUT = 10.0
 
 
 class Worker(threading.Thread):
-    """Repeats a step with a pause, but not while `rest` is held."""
+    """Repeats a request at an interval, except while `rest` is held."""
 
     def __init__(self, step: Callable[[], None], pause: float) -> None:
         super().__init__(name=step.__name__)
@@ -40,27 +40,27 @@ class Worker(threading.Thread):
         self.ended = threading.Event()
 
     def run(self) -> None:
-        """Repeat the step until the end. An agent may refuse, or be gone: that is no failure."""
+        """Repeat the request until stopped. Rejected requests and stopped agents are expected."""
         while not self.ended.wait(self.pause):
             with self.rest, suppress(AgentUnreachableError, AgentProblemError, OSError):
                 self.step()
 
 
 class Load:
-    """Users of all agents, and what they were told."""
+    """The clients of all agents, and the acknowledgements that they received."""
 
     def __init__(
         self, agents: Sequence[Agent], steady: int, seed: int, failed: Callable[[str], None]
     ) -> None:
-        """The first `steady` agents run all the time, and so have to answer."""
+        """Create the clients. The first `steady` agents never stop, so they must always respond."""
         self.agents = agents
         self._steady = agents[:steady]
         self._failed = failed
         self.done: Counter[str] = Counter()
         self.acknowledged: dict[str, int] = {}
-        """The last value of each entry of which two members said that they hold it."""
+        """The latest value of each entry that two members have acknowledged."""
         self.increments = [0, 0]
-        """Those that two members hold, and those that were tried."""
+        """The numbers of acknowledged and of attempted increments."""
         self._numbers = count(1)
         self._stalled: deque[socket.socket] = deque()
         self._random = {}
@@ -86,7 +86,7 @@ class Load:
 
     @contextmanager
     def resting(self) -> Iterator[None]:
-        """A time without any request."""
+        """Pause all requests during the block."""
         with ExitStack() as stack:
             for worker in self.workers:
                 stack.enter_context(worker.rest)
@@ -94,7 +94,7 @@ class Load:
             yield
 
     def fill(self) -> None:
-        """Write the map that is read as a whole."""
+        """Write the large map."""
         for start in range(0, LARGE, 5000):
             part = {f"key-{number:06}": "x" * 40 for number in range(start, start + 5000)}
             with Client(self.agents[0].http, timeout=30) as client:
@@ -106,10 +106,10 @@ class Load:
     def _client(self) -> Client:
         return Client(self._any().http, timeout=TIMEOUT)
 
-    # The steps.
+    # Requests.
 
     def put(self) -> None:
-        """Write an entry, and note it when two members hold it."""
+        """Write an entry, and record it once two members have acknowledged it."""
         number = next(self._numbers)
         key = f"{number % KEYS}"
         with self._client() as client:
@@ -119,7 +119,9 @@ class Load:
         self.done["writes"] += 1
 
     def increment(self) -> None:
-        """Count by one, again with the same key as long as there is no answer."""
+        """Increment the counter, retrying with the same idempotency key until there is a
+        response.
+        """
         self.increments[1] += 1
         headers = {"Idempotency-Key": f"increment {self.increments[1]}"}
         with self._client() as client:
@@ -134,13 +136,13 @@ class Load:
                     return
 
     def read_all(self) -> None:
-        """Read the large map to its end."""
+        """Read the whole large map."""
         with self._client() as client:
             found = len(client.get("v1", "maps", "large")["value"])
         self.done["large reads"] += found == LARGE
 
     def hang_up(self) -> None:
-        """Ask for the large map, and close before, or in the middle of, the answer."""
+        """Request the large map, and disconnect before or during the response."""
         with self._connection() as connection:
             connection.sendall(b"GET /v1/maps/large HTTP/1.1\r\nHost: localhost\r\n\r\n")
             if self._random["hang_up"].random() < 0.7:
@@ -148,7 +150,7 @@ class Load:
         self.done["answers left"] += 1
 
     def ask_shortly(self) -> None:
-        """One request on a connection of its own."""
+        """Send one request on a new connection."""
         agent = self._any()
         try:
             with Client(agent.http, timeout=TIMEOUT) as client:
@@ -166,14 +168,14 @@ class Load:
         self.done["broadcasts"] += 1
 
     def query(self) -> None:
-        """Ask the programs at all members; one of them answers."""
+        """Send a query to all members, one of which responds."""
         with self._client() as client:
             body = json.dumps({"topic": "soak", "timeout": 0.5})
             answers = client.request("POST", "v1", "query", body=body)["answers"]
         self.done["answers to queries"] += len(answers)
 
     def stall(self) -> None:
-        """Ask for the log and all events, and do not read them."""
+        """Request the log and event streams without reading them."""
         connection = self._connection()
         self._stalled.append(connection)
         connection.sendall(b"GET /v1/monitor HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -196,10 +198,10 @@ class Load:
         while len(self._stalled) > most:
             self._stalled.popleft().close()
 
-    # Afterwards.
+    # Checks.
 
     def losses(self, agent: Agent) -> Iterator[str]:
-        """What an agent lacks of all that was acknowledged."""
+        """Return the acknowledged writes that an agent is missing."""
         with Client(agent.http, timeout=TIMEOUT) as client:
             held = client.get("v1", "maps", "kept")["value"]
             visits = client.get("v1", "counters", "visits")["value"]
@@ -215,7 +217,7 @@ class Load:
 
 
 def wait_for(holds: Callable[[], bool], seconds: float) -> bool:
-    """Whether a condition holds within so many seconds."""
+    """Return whether a condition becomes true before the timeout."""
     deadline = time.monotonic() + seconds
     while not holds():
         if time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""The soak, for as long as its two shortest rounds take."""
+"""Runs the two shortest rounds of the soak test."""
 
 import pytest
 
@@ -7,5 +7,5 @@ from tests.soak.__main__ import main
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_nothing_is_lost_and_nothing_grows() -> None:
+def test_soak_loses_no_write_and_leaks_no_resource() -> None:
     assert main(["--seconds", "20", "--seed", "1"]) == 0
