@@ -31,7 +31,7 @@ plugins:
               - "!^_"
               # Members of nodes, subscriptions and values that only coterie itself uses.
               - "!^(START|also_tell|in_forked_child|open_value|stop|subscribe_all|wait_for_end)$"
-              - "!^(door|news|poll_or_call)$"
+              - "!^(lock|news|poll_or_call)$"
               - "!^(INSIDE|KIND|NAME|STAMPED|check_key|check_payload|check_stamp|checked|forget)$"
               - "!^(leaf_type|over|stands|taken_back|visible)$"
             group_by_category: false

@@ -74,7 +74,8 @@ PUBLIC_PACKAGES = ["node", "crdt", "gossip", "sim", "sim.app", "adapters"]
 """Packages whose every export must appear in `API_TOPICS`."""
 
 INTERNAL_MEMBERS = {
-    "BroadcastReader": "door|news|ready|poll_or_call",
+    "BroadcastReader": "lock|notice|news|ready|poll_or_call",
+    "Answers": "lock|news|ready|poll_or_call",
     "Guarded": "open",
     "Cache": "invalidate_name|land|take_off",
     "ShardedMap": "write|remove|fetch|listed|here",
