@@ -137,13 +137,14 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(method)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        # This inlines `SharedDoor.read`, because calling it would cost a fifth of a read's time.
+        # This inlines `SharedNodeLock.read`, because calling it would cost a fifth of a read's
+        # time.
         lock = self._door
-        queued = lock.busy and lock.queue()
+        queued = lock.node_thread_active and lock.wait_for_node_thread()
         try:
-            with lock.turn:
+            with lock.caller_lock:
                 if queued:
-                    lock.served()
+                    lock.dequeue()
                 if is_single_lookup:
                     return method(self, *args, **kwargs)
                 try:
@@ -153,8 +154,8 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
                     if lock.waiting and not lock.step._is_owned():
                         lock.catch_up()
         finally:
-            if lock.news:
-                lock.let_know()
+            if lock.has_pending_changes:
+                lock.wake_node()
 
     return _sliced(call)
 

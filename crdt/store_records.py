@@ -96,6 +96,7 @@ class StoreRecords:
         leaf_prefix = prefix + LEAF_RECORD
         records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.unsaved]
         pending = store.unsaved, store.comparer.taken
+        own = self._to_delete, self.floor_changed, self._unsaved_batches
         try:
             store.unsaved, self._to_delete, self.floor_changed = {}, [], False
             self._unsaved_batches, store.comparer.taken = {}, []
@@ -103,6 +104,7 @@ class StoreRecords:
         except BaseException:
             # The caller did not receive the records, so the next call must produce them again.
             store.unsaved, store.comparer.taken = pending
+            self._to_delete, self.floor_changed, self._unsaved_batches = own
             raise
 
     def _range_records(self) -> Iterator[Record]:
