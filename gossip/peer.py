@@ -1061,6 +1061,10 @@ class Peer(NamedValues):
         """
         self._persistence.pending.append((key, record))
 
+    def recall_all(self) -> dict[bytes, bytes]:
+        """Return the records the previous run persisted, other than replicated data."""
+        return self._persistence.recall_all()
+
     def recall(self, key: bytes) -> bytes | None:
         """Return the record the previous run persisted under `key`, or None."""
         return self._persistence.recall(key)

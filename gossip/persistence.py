@@ -70,6 +70,10 @@ class Persistence:
         self.pending.append((_EPOCH, epoch.to_bytes(8, "big")))
         return epoch
 
+    def recall_all(self) -> dict[bytes, bytes]:
+        """Return all records of the previous run, other than replicated data and shards."""
+        return dict(self._recovered)
+
     def recall(self, key: bytes) -> bytes | None:
         """Return the record the previous run saved under `key`, or None."""
         return self._recovered.get(key)

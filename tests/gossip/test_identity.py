@@ -27,7 +27,7 @@ CHANGES: dict[str, Any] = {
     "tags_hash": bytes(16),
     "oldest": 1,
     "newest": 9,
-    "more": b"more",
+    "extensions": b"more",
     "signature": bytes(64),
 }
 
