@@ -255,7 +255,7 @@ def test_invalid_query_arguments_are_rejected() -> None:
     _, peer, _ = peer_with_friend()
     many = {"names": ["n0"] * 17}
     for options in (many, {"names": [""]}, {"tags": {"a": "b" * 256}}, {"tags": {"a": 1}}):
-        with pytest.raises(ValueError, match="a selection"):
+        with pytest.raises(ValueError, match="filter"):
             where(**options)
     with pytest.raises(ValueError, match="relays must be an integer from 0 to 4"):
         peer.query("q", 1, SECOND, 0, relays=5)
