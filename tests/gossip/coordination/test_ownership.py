@@ -83,5 +83,5 @@ def test_keys_of_different_types_hash_differently():
     ownership = ownership_among("a", "b", "c", "d", "e", "f")
     owners = [[ownership.owner((kind(n), "x")) for n in range(50)] for kind in (int, float, str)]
     assert owners[0] != owners[1] != owners[2]
-    with pytest.raises(TypeError, match="cannot be carried"):
+    with pytest.raises(TypeError, match="cannot be serialized"):
         ownership.owner(object())
