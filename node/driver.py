@@ -40,7 +40,7 @@ R = TypeVar("R")
 MAX_DATAGRAMS_PER_DRAIN = 256
 """Maximum number of datagrams that are read before other tasks get to run."""
 
-TURN_NS = 10_000_000
+MAX_DRAIN_NS = 10_000_000
 """Maximum duration of a drain before other tasks and threads get to run. A single datagram with a
 lot of data can take a millisecond to process.
 """
@@ -216,7 +216,7 @@ class Driver:
 
     def _drain(self) -> bool:
         received, emptied, now = 0, False, clock()
-        end = now + TURN_NS
+        end = now + MAX_DRAIN_NS
         for _ in range(MAX_DATAGRAMS_PER_DRAIN):
             if now >= end:
                 break

@@ -183,7 +183,7 @@ def usage(node: Node) -> dict[str, int | None]:
 
 def records(node: Node) -> Mapping[bytes, bytes]:
     """Return the records other than replicated data that were on disk when the node started."""
-    return peer(node)._persistence._recovered
+    return peer(node).recall_all()
 
 
 def save(node: Node, key: bytes, record: bytes | None) -> None:

@@ -15,7 +15,7 @@ from coterie.gossip.encryption.keyring import SECRETS_MAX
 from coterie.gossip.encryption.keyring_sync import Keys as PeerKeys
 from coterie.gossip.encryption.keyring_sync import secret_id
 from coterie.gossip.member import State, has_disk
-from coterie.node.config import secret_in
+from coterie.node.config_loading import secret_in
 from coterie.node.coordination.handles import Handle
 from coterie.node.driver import clock
 from coterie.node.durations import check_timeout

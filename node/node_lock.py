@@ -80,7 +80,7 @@ class NodeLock(Door):
         """The id of the node's thread. None while the node is stopped; any thread may read then."""
         self.release_port: Callable[[], None] = lambda: None
         """Closes the inherited socket in a forked child, which may outlive the node."""
-        self.news = False
+        self.has_pending_changes = False
         """Whether callers have made changes that the node's thread has not processed yet."""
         self.on_changes: Callable[[], None] = lambda: None
         """Called in the node's thread to process the pending changes."""
@@ -108,7 +108,11 @@ class NodeLock(Door):
     def open(self) -> None:
         """Bind the lock to the calling thread, in which the node is starting."""
         self.thread, self._token = get_ident(), trio.lowlevel.current_trio_token()
-        self._wakeup_scheduled, self.news, self.on_changes = False, False, lambda: None
+        self._wakeup_scheduled, self.has_pending_changes, self.on_changes = (
+            False,
+            False,
+            lambda: None,
+        )
         # Discard callbacks that are left over from a previous run.
         self._callbacks.clear()
 
@@ -131,8 +135,8 @@ class NodeLock(Door):
         finally:
             if self.waiting:
                 self.catch_up()
-            if self.news:
-                self.let_know()
+            if self.has_pending_changes:
+                self.wake_node()
 
     def put_off(self, call: Call) -> Any:
         """Defer `call` until the interrupted critical section ends, and return a stand-in result.
@@ -159,8 +163,8 @@ class NodeLock(Door):
         finally:
             if self.waiting:
                 self.catch_up()
-            if self.news:
-                self.let_know()
+            if self.has_pending_changes:
+                self.wake_node()
 
     def run_locked(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the node's own work in a critical section. Only the node's thread may call this."""
@@ -185,11 +189,11 @@ class NodeLock(Door):
         in_other_thread = self.thread not in (None, get_ident())
         if in_other_thread or is_owned(self.step):
             self._callbacks.append(function)
-            self.news = True
+            self.has_pending_changes = True
         else:
             function()
 
-    def let_know(self) -> None:
+    def wake_node(self) -> None:
         """Schedule a wakeup of the node's thread. The caller must not hold any lock.
 
         `run_sync_soon` is the only trio call that is safe in signal handlers and other threads.
@@ -217,8 +221,8 @@ class NodeLock(Door):
 
     def run_callbacks(self) -> None:
         """Run the queued callbacks and process pending changes, in the node's thread."""
-        if self.news:
-            self.news = False
+        if self.has_pending_changes:
+            self.has_pending_changes = False
             while self._callbacks:
                 self._callbacks.popleft()()
             self.on_changes()
@@ -259,11 +263,11 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
         self._gate = threading.RLock()
         """Held by the node's thread while it waits for the mutex, so callers queue behind it."""
         self._waiting_threads: set[int] = set()
-        self.busy = False
+        self.node_thread_active = False
         """Whether the node's thread holds the mutex or is waiting for it."""
         self.starting: set[int] = set()
         """In a forked child, the threads that are waiting for the node to start."""
-        self.turn: Any = self.mutex
+        self.caller_lock: Any = self.mutex
         """The context manager that every call enters: the mutex, or a `ForkGuard` around it.
 
         Always enter it with a `with` statement, so that an interrupt cannot leave it held.
@@ -283,45 +287,45 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
 
     def call(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call `function` while holding the mutex."""
-        queued = self.busy and self.queue()
+        queued = self.node_thread_active and self.wait_for_node_thread()
         try:
-            with self.turn:
+            with self.caller_lock:
                 if queued:
-                    self.served()
+                    self.dequeue()
                 return function(*args, **kwargs)
         finally:
-            if self.news:
-                self.let_know()
+            if self.has_pending_changes:
+                self.wake_node()
 
     @contextmanager
     def held(self) -> Iterator[None]:
         """Hold the mutex for the duration of the block."""
-        queued = self.busy and self.queue()
+        queued = self.node_thread_active and self.wait_for_node_thread()
         try:
-            with self.turn:
+            with self.caller_lock:
                 if queued:
-                    self.served()
+                    self.dequeue()
                 yield
         finally:
-            if self.news:
-                self.let_know()
+            if self.has_pending_changes:
+                self.wake_node()
 
     def change(
         self, method: Callable[..., Any], value: Any, args: Any = (), kwargs: Any = NO_KWARGS
     ) -> Any:
         """Run a mutation in a critical section, while holding the mutex."""
         # The caller is a signal handler, and its thread is waiting for the node to start.
-        if self.turn is not self.mutex and get_ident() in self.starting:
+        if self.caller_lock is not self.mutex and get_ident() in self.starting:
             return self.put_off((method, value, args, kwargs))
-        queued = self.busy and self.queue()
+        queued = self.node_thread_active and self.wait_for_node_thread()
         try:
-            with self.turn:
+            with self.caller_lock:
                 if queued:
-                    self.served()
+                    self.dequeue()
                 return Door.change(self, method, value, args, kwargs)
         finally:
-            if self.news:
-                self.let_know()
+            if self.has_pending_changes:
+                self.wake_node()
 
     def read(
         self, method: Callable[..., Any], value: Any, args: Any = (), kwargs: Any = NO_KWARGS
@@ -329,7 +333,7 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
         """Run a read-only call in a critical section, while holding the mutex."""
         return self.call(NodeLock.read, self, method, value, args, kwargs)
 
-    def queue(self) -> bool:
+    def wait_for_node_thread(self) -> bool:
         """Register as a waiter, and wait until the node's thread has acquired the mutex.
 
         Returns False without waiting if the caller already holds the mutex.
@@ -340,35 +344,35 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
         with self._gate:
             return True
 
-    def served(self) -> None:
+    def dequeue(self) -> None:
         """Unregister the calling thread as a waiter, now that it holds the mutex."""
         self._waiting_threads.discard(get_ident())
 
-    def let_know(self) -> None:
+    def wake_node(self) -> None:
         """Schedule a wakeup, unless this is a nested call: the outermost call schedules it."""
         if not self.held_by_caller:
-            super().let_know()
+            super().wake_node()
 
     # The node's thread.
 
     def on_thread_start(self) -> None:
         """Acquire the mutex for the node's thread."""
-        self.busy = True
+        self.node_thread_active = True
         self.mutex.acquire()
 
     def on_thread_exit(self) -> None:
         """Release the mutex if the node's thread still holds it."""
-        self.busy = False
+        self.node_thread_active = False
         if self.held_by_caller:
             self.mutex.release()
 
     def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002  # part of trio's interface
         """Release the mutex while the node's thread sleeps or polls for datagrams."""
-        self.busy = False
+        self.node_thread_active = False
         self.mutex.release()
         # A finalizer that ran in this thread may have left changes behind.
-        if self.news:
-            self.let_know()
+        if self.has_pending_changes:
+            self.wake_node()
 
     def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002  # part of trio's interface
         """Let the waiting threads run, then reacquire the mutex for the node's thread."""
@@ -379,7 +383,7 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
             # A waiter that was interrupted never unregisters itself.
             self._waiting_threads.clear()
         with self._gate:
-            self.busy = True
+            self.node_thread_active = True
             self.mutex.acquire()
 
     def call_unlocked(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -402,18 +406,18 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
         """
         self._reset()
         if self.thread is not None:
-            self.turn = ForkGuard(self, _raise_forked_error)
+            self.caller_lock = ForkGuard(self, _raise_forked_error)
             self.release_port()
 
     def start_on_first_call(self, start: Callable[[], None]) -> None:
         """Make calls in this forked child run `start` first, until `admit_callers` is called."""
         self.detach_after_fork()
         self.thread = None
-        self.turn = ForkGuard(self, start)
+        self.caller_lock = ForkGuard(self, start)
 
     def admit_callers(self) -> None:
         """Let callers acquire the mutex directly, now that the node has started."""
-        self.turn = self.mutex
+        self.caller_lock = self.mutex
 
 
 class ForkGuard:

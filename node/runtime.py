@@ -208,7 +208,7 @@ class Runtime:
 
     def mark_changed(self) -> None:
         """Record a local change, so that the driver sends it after the next task switch."""
-        self.lock.news = True
+        self.lock.has_pending_changes = True
 
     def now(self) -> int:
         """Return the peer's time in nanoseconds, in any thread that may call the node."""

@@ -46,7 +46,7 @@ MAX_METADATA_LENGTH = 16 * 1024
 stores.
 """
 
-CHECKS_MAX = 64
+MAX_CHECKS = 64
 """Maximum number of checks per instance or host. Each change then replicates about 40 KB."""
 
 DEFAULT_INTERVAL_SECONDS = 10.0
@@ -292,8 +292,8 @@ def checks(given: Any, instance: str) -> tuple[Check, ...]:
     given = () if given is None else (given,) if isinstance(given, Mapping) else given
     if isinstance(given, str) or not isinstance(given, Sequence):
         raise TypeError(f"checks must be a table of options or a list of tables, got {given!r}")
-    if len(given) > CHECKS_MAX:
-        raise ValueError(f"a service can have at most {CHECKS_MAX} checks, got {len(given)}")
+    if len(given) > MAX_CHECKS:
+        raise ValueError(f"a service can have at most {MAX_CHECKS} checks, got {len(given)}")
     suffixes = [""] if len(given) == 1 else [f":{number}" for number in range(1, len(given) + 1)]
     parsed = tuple(
         check(each, f"service:{instance}{suffix}")
@@ -542,5 +542,5 @@ def checked(services: object, checks: object) -> tuple[Tables, Tables]:
 
     return (
         copy("services", services, MAX_INSTANCES, lambda *given: service_of(*given).checks),
-        copy("checks", checks, CHECKS_MAX, lambda *given: [machine_check(*given)]),
+        copy("checks", checks, MAX_CHECKS, lambda *given: [machine_check(*given)]),
     )

@@ -1,7 +1,7 @@
 """Subscriptions to values and membership. A slow subscriber never slows down the node.
 
 A `Watcher` starts with a snapshot. It then records which keys have changed since the last read, but
-not how often, so a slow subscriber gets the latest value of each key. If more than `PENDING` keys
+not how often, so a slow subscriber gets the latest value of each key. If more than `MAX_PENDING` keys
 have changed, the subscriber gets `Lagged` and a new `Snapshot` instead.
 """
 
@@ -27,7 +27,7 @@ from coterie.gossip import QuorumView, UserEvent
 from coterie.node.errors import NodeClosed
 from coterie.node.node_lock import NodeLock, uninterrupted
 
-PENDING = 4096
+MAX_PENDING = 4096
 """Maximum number of changed keys or events that are buffered for a slow subscriber."""
 
 MAX_PENDING_BYTES = 16 * 1024 * 1024
@@ -293,7 +293,7 @@ class Watcher(Reader[Change]):
         """
         try:
             position = urlsafe_b64decode(since.encode("ascii"))
-            changed = self._store.changed_since(position, PENDING)
+            changed = self._store.changed_since(position, MAX_PENDING)
             if changed is not None:
                 self._delivered = self._store.read(position).known
         except (ValueError, crdt.CrdtError):
@@ -334,7 +334,7 @@ class Watcher(Reader[Change]):
         # Move the key to the end: its latest value may depend on the other pending changes.
         self._pending.pop(key, None)
         self._pending[key] = None
-        if len(self._pending) > PENDING:
+        if len(self._pending) > MAX_PENDING:
             self._missed += len(self._pending)
             self._pending.clear()
 
@@ -454,7 +454,7 @@ class EventReader(Reader[E | Lagged], Generic[E]):
         self.news.set()
         self._pending.append(event)
         self._pending_bytes += _size(event)
-        while len(self._pending) > PENDING or self._pending_bytes > MAX_PENDING_BYTES:
+        while len(self._pending) > MAX_PENDING or self._pending_bytes > MAX_PENDING_BYTES:
             self._pop()
             self._missed += 1
 

@@ -45,7 +45,7 @@ OUTPUT_BURST = 3
 promptly.
 """
 
-FIRST_WITHIN = 1.0
+MAX_FIRST_RUN_DELAY_SECONDS = 1.0
 """A check first runs after a random delay of up to this many seconds, which spreads the load."""
 
 MAX_CONCURRENT_CHECKS = 256
@@ -215,7 +215,7 @@ class Checks:
         check, random = active.check, self._system.random()
         limiter = self._commands if check.kind == "command" else self._requests
         with active.scope:
-            await trio.sleep(random.random() * min(check.interval, FIRST_WITHIN))
+            await trio.sleep(random.random() * min(check.interval, MAX_FIRST_RUN_DELAY_SECONDS))
             while True:
                 status, output = await run_check(check, limiter)
                 self._apply_thresholds(active, status, output)

@@ -116,7 +116,7 @@ class Services(Handle):
             if service.checks:
                 retained = [each for each in retained if not f"{each.id}:".startswith(default)]
             checks = (*service.checks, *retained)
-            if len(checks) > definitions.CHECKS_MAX:
+            if len(checks) > definitions.MAX_CHECKS:
                 raise OverLimit("cannot add another check: the limit is reached")
             service = service._replace(checks=checks)
         return self._register(service)
@@ -156,7 +156,7 @@ class Services(Handle):
         try:
             for check in wanted:
                 runner.check_id_available(check, MACHINE)
-            if len(all_) > definitions.CHECKS_MAX:
+            if len(all_) > definitions.MAX_CHECKS:
                 raise ValueError(
                     f"too many: there are {len(all_)}, including checks added at run time"
                 )
@@ -237,7 +237,7 @@ class Services(Handle):
             added = definitions.check(check, next(each for each in default if each not in taken))
         checks = (*(each for each in runner.of(instance) if each.id != added.id), added)
         runner.check_id_available(added, instance)
-        if len(checks) > definitions.CHECKS_MAX or runner.number >= MAX_CHECKS_PER_MEMBER:
+        if len(checks) > definitions.MAX_CHECKS or runner.number >= MAX_CHECKS_PER_MEMBER:
             raise OverLimit("cannot add another check: the limit is reached")
         self._write(peer, instance, record, checks)
         return added.id

@@ -95,7 +95,7 @@ class ThreadedNodeBase(NamedValues):
     def _require_thread(self) -> NodeThread:
         if self._thread is None:
             # In a forked child, taking the lock either raises or starts the child's own node.
-            with self._door.turn:
+            with self._door.caller_lock:
                 pass
         if self._thread is None:
             raise NodeClosed("the node was not started", remedy=self.START)
@@ -164,10 +164,10 @@ class ThreadedNodeBase(NamedValues):
         """Return the live replicated value `name`. Raises `CrdtError` if it has another type."""
         # This is on the path of most reads and writes, so it inlines `SharedNodeLock.call`.
         lock = self._door
-        queued = lock.busy and lock.queue()
-        with lock.turn:
+        queued = lock.node_thread_active and lock.wait_for_node_thread()
+        with lock.caller_lock:
             if queued:
-                lock.served()
+                lock.dequeue()
             return self._node.open_value(name, kind)
 
     def batch(self) -> AbstractContextManager[None]:

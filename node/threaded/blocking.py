@@ -152,7 +152,7 @@ class BlockingNode(ThreadedNodeBase):
         """
         time.sleep(REJOIN_DELAY_SECONDS)
         try:
-            with self._door.turn:
+            with self._door.caller_lock:
                 pass
         except Exception:
             log.exception("cannot start the node of this forked process")

@@ -22,7 +22,7 @@ from tests.node import test_node
 def test_node_constructor_requires_a_config(kind):
     with pytest.raises(TypeError) as caught:
         kind("shop")
-    assert str(caught.value).endswith(f'; try: {kind.__name__}(Config.local("shop"))')
+    assert str(caught.value).endswith(f'; try: use {kind.__name__}(Config.local("shop"))')
     for invalid in (None, Config, {"name": "a"}):
         with pytest.raises(TypeError, match=r"takes a Config, .*; try: "):
             kind(invalid)
@@ -32,7 +32,7 @@ def test_node_constructor_requires_a_config(kind):
 def test_misspelled_setting_suggests_the_correct_name(make):
     # Python raises `TypeError` for an unknown keyword argument, so this error must be one too.
     for error in (ConfigError, TypeError):
-        with pytest.raises(error, match=r"^data_dri: .*; try: data_dir$"):
+        with pytest.raises(error, match=r"^data_dri: .*; try: use data_dir$"):
             make(data_dri="a")
     with pytest.raises(TypeError, match=r"Config\.local"):
         Config("shop")

@@ -38,7 +38,7 @@ async def test_trio_batch_that_awaits_is_rolled_back():
     async with Node(config("a")) as a, Node(config("b", a)) as b:
 
         async def other():
-            with pytest.raises(CrdtError, match="another task is within a batch"):
+            with pytest.raises(CrdtError, match="another task has a batch open"):
                 a.counter("y").increment()
 
         async with trio.open_nursery() as nursery:

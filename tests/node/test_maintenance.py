@@ -130,7 +130,7 @@ def test_erase_waits_for_an_external_database_reader(two, tmp_path, caplog):
         caplog.clear()
         with ThreadPoolExecutor() as pool:
             again = pool.submit(a.erase, "people", "ann", timeout=30)
-            until(lambda: "another program reads state.db" in caplog.text)
+            until(lambda: "another program is reading state.db" in caplog.text)
             b.counter("writes").increment()
             b.sync(acks=2, timeout=10)
             assert not again.done()
@@ -212,9 +212,11 @@ def test_full_node_accepts_writes_again_after_entries_expire():
 def test_key_value_and_disk_limits_are_enforced(tmp_path):
     settings = {"name": "n", "bind": "127.0.0.1:0", "profile": "local", "data_dir": tmp_path}
     with BlockingNode(Config(max_value=10, max_key=20, disk_limit="100 KiB", **settings)) as node:
-        with pytest.raises(OverLimit, match="a value of 12 bytes is larger than max_value, 10"):
+        with pytest.raises(
+            OverLimit, match="a value of 12 bytes exceeds the max_value limit of 10"
+        ):
             node.register("r").set("x" * 11)
-        with pytest.raises(OverLimit, match=r"a key of .* bytes is longer than max_key, 20"):
+        with pytest.raises(OverLimit, match=r"a key of .* bytes exceeds the max_key limit of 20"):
             node.map("m")["x" * 20] = 1
         with pytest.raises(OverLimit, match="disk_limit is 102400"):
             fill(node)

@@ -29,7 +29,7 @@ from coterie.node import (
     where,
 )
 from coterie.node.messaging import MAX_CONCURRENT_HANDLERS
-from coterie.node.subscriptions import MAX_PENDING_BYTES, PENDING
+from coterie.node.subscriptions import MAX_PENDING, MAX_PENDING_BYTES
 from tests.node.test_node import config, states, until
 
 
@@ -106,7 +106,7 @@ async def test_invalid_payloads_and_arguments_are_rejected(four: list[Node]) -> 
         await four[0].query("t", object())
     with pytest.raises(ValueError, match="must be a list, got the string"):
         await four[0].query("t", where="n1")
-    with pytest.raises(ValueError, match="waits from"):
+    with pytest.raises(ValueError, match="query timeout must be between"):
         await four[0].query("t", timeout=0)
     with pytest.raises(ValueError, match="got inf"):
         await four[0].query("t", timeout=math.inf)
@@ -119,7 +119,7 @@ async def test_invalid_payloads_and_arguments_are_rejected(four: list[Node]) -> 
 async def test_slow_subscriber_gets_lagged_with_the_missed_count() -> None:
     async with Node(config("alone")) as node:
         reader = node.broadcasts()
-        for number in range(PENDING + 3):
+        for number in range(MAX_PENDING + 3):
             reader.notice(UserEvent("n1", "t", number, number + 1, 1))
         reader.notice(UserEventsLost("n1", 5))
         assert await anext(reader) == Lagged(4)

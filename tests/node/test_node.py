@@ -82,7 +82,7 @@ async def test_name_cannot_be_opened_as_another_type(three: tuple[Node, Node, No
 async def test_internal_names_are_not_accessible() -> None:
     async with Node(Config(bind="127.0.0.1:0")) as node:
         node.presence("room").add("ann")
-        with pytest.raises(CrdtError, match="the node's own"):
+        with pytest.raises(CrdtError, match="reserved for internal use"):
             node.map("\0coterie presence")
         with pytest.raises(KeyError):
             node.drop("\0coterie presence")
@@ -334,7 +334,7 @@ async def test_restarted_node_recovers_its_data_id_and_members(tmp_path: Path) -
 
 async def test_data_directory_cannot_be_used_by_two_nodes(tmp_path: Path) -> None:
     async with Node(config("first", data_dir=tmp_path)):
-        with pytest.raises(StartError, match="another process uses it"):
+        with pytest.raises(StartError, match="another process is using it"):
             async with Node(config("second", data_dir=tmp_path)):
                 pass
 

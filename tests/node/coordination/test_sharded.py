@@ -74,7 +74,7 @@ def test_invalid_arguments_are_rejected_before_sending(three):
             entries.put(key, 1)
         with pytest.raises(error):
             entries.get(key)
-    with pytest.raises(ValueError, match="ttl is more than 0"):
+    with pytest.raises(ValueError, match="ttl must be more than 0"):
         entries.put("k", 1, ttl=-1)
     with pytest.raises(TypeError, match="name must be a str"):
         three[0].sharded(5)
@@ -85,7 +85,7 @@ def test_invalid_arguments_are_rejected_before_sending(three):
     "settings", [{"copies": 0}, {"copies": 8}, {"copies": 2.0}, {"shard_weight": -1}]
 )
 def test_invalid_shard_settings_are_rejected(settings):
-    with pytest.raises(ConfigError, match="is not a number from"):
+    with pytest.raises(ConfigError, match="must be (an integer|a number) from"):
         Config(**settings)
 
 

@@ -25,7 +25,7 @@ def results(monkeypatch):
         return RESULTS[left.pop(0) if len(left) > 1 else left[0]], f"{len(left)} left"
 
     monkeypatch.setattr(check_runners, "run_check", run_check)
-    monkeypatch.setattr(checks, "FIRST_WITHIN", 0.0)
+    monkeypatch.setattr(checks, "MAX_FIRST_RUN_DELAY_SECONDS", 0.0)
     monkeypatch.setattr(definitions, "MIN_INTERVAL_SECONDS", 0.0)
     return runs
 

@@ -123,11 +123,11 @@ def test_values_are_instances_of_the_crdt_types(a):
     alone.merge(visits)
     assert alone.value == 3
     assert PNCounter.from_bytes(visits.to_bytes(), "again").value == 3
-    with pytest.raises(CrdtError, match="merge into the whole"):
+    with pytest.raises(CrdtError, match="cannot merge into a value that is nested"):
         visits.merge(alone)
     with pytest.raises(CrdtError, match="is a counter"):
         a.set("visits")
-    with pytest.raises(CrdtError, match="cannot be merged"):
+    with pytest.raises(CrdtError, match="cannot merge PNCounter into a set"):
         ORSet("s").merge(visits)
 
 

@@ -61,7 +61,7 @@ def test_asyncio_node_times_out_with_frozen_clocks():
 @pytest.mark.usefixtures("frozen")
 def test_adapters_time_out_with_frozen_clocks(monkeypatch):
     module = sys.modules[pass_on.__module__]
-    monkeypatch.setattr(module, "ACKNOWLEDGED_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(module, "REPLICATION_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(module, "MEMBERS_POLL_SECONDS", 0.01)
     with BlockingNode(config("a")) as node:
         use(node)
