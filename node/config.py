@@ -449,7 +449,3 @@ def _split_http(text: object) -> tuple[Address | None, Path | None]:
         raise ConfigError("http", what)
     path = Path(unix[0].removeprefix("unix:")) if unix else None
     return tcp[0] if tcp else None, path
-
-
-from coterie.node.config_loading import ENVIRONMENT, OTHER_VARIABLES, misspelt, read_secret  # noqa: E402, F401
-from coterie.node.settings import parse_expected  # noqa: E402, F401

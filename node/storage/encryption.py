@@ -18,11 +18,8 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 
-# Call libsodium directly, as `gossip/wire/envelope.py` does. Startup decrypts every record, and
-# PyNaCl's wrappers would take most of that time.
-from nacl._sodium import ffi, lib  # type: ignore[import-not-found]
-
 from coterie.gossip.wire.envelope import NONCE_BYTES, TAG_BYTES, drawn_nonce
+from coterie.gossip.wire.sodium import ffi, secretbox_decrypt, secretbox_encrypt
 from coterie.node.key_derivation import KEY_BYTES, cluster_key
 
 ROW_KEY_BYTES = 16
@@ -31,10 +28,6 @@ MIN_CIPHERTEXT_BYTES = TAG_BYTES + LENGTH_BYTES
 
 BUFFER_BYTES = 65536
 """The size of the reusable buffer. Most records fit; larger ones get a temporary buffer."""
-
-
-_seal = lib.crypto_secretbox_easy
-_open = lib.crypto_secretbox_open_easy
 
 
 class MissingKeyError(sqlite3.DatabaseError):
@@ -78,7 +71,7 @@ class DiskKey:
             nonce = drawn_nonce(os.urandom, self._key, plaintext, NONCE_BYTES)
             size = len(plaintext) + TAG_BYTES
             buffer = self._buffer_for(size)
-            _seal(buffer, plaintext, len(plaintext), nonce, self._key)
+            secretbox_encrypt(buffer, plaintext, len(plaintext), nonce, self._key)
             rows[row_key.digest()] = nonce + ffi.buffer(buffer, size)[:]
         return rows
 
@@ -92,7 +85,9 @@ class DiskKey:
                 contents = ffi.buffer(buffer)
             # Passing the whole value as the nonce avoids a slice: libsodium reads only the first 24
             # bytes.
-            if size < MIN_CIPHERTEXT_BYTES or _open(buffer, value[NONCE_BYTES:], size, value, key):
+            if size < MIN_CIPHERTEXT_BYTES or secretbox_decrypt(
+                buffer, value[NONCE_BYTES:], size, value, key
+            ):
                 raise sqlite3.DatabaseError(
                     "cannot decrypt a record: it is corrupt or was modified"
                 )

@@ -174,7 +174,7 @@ def test_check_exits_with_1_on_unwritable_paths(
     assert main(check) == 1
     lines = capsys.readouterr().err.splitlines()
     for setting, line in zip(("data_dir", "audit"), lines, strict=True):
-        assert f"{setting}: this user may not write to {tmp_path}, which belongs to" in line
+        assert f"{setting}: the current user cannot write to {tmp_path}, which belongs to" in line
 
 
 @pytest.mark.parametrize(

@@ -218,7 +218,7 @@ def without_mac(path):
 
 
 async def restore_untrusted(node, file, *, take_rights=False):
-    return await node._restore_from(file, True, take_rights, is_trusted=False)
+    return await node._runtime.restore(file, True, take_rights, is_trusted=False)
 
 
 def test_mac_requires_the_key_and_covers_all_preceding_chunks():
@@ -278,9 +278,10 @@ async def test_skipping_pickled_values_does_not_delete_live_values(tmp_path):
             await b.join([str(a.address)])
             await until(lambda: len(b.members()) == 2 and a.digest() == b.digest())
             assert a.map("django cache").value == b.map("django cache").value == live
-            assert not a._active().store.comparer.repaired + b._active().store.comparer.repaired, (
-                "range sync must not have repaired anything"
-            )
+            assert (
+                not a._runtime.active_peer().store.comparer.repaired
+                + b._runtime.active_peer().store.comparer.repaired
+            ), "range sync must not have repaired anything"
 
 
 async def test_older_value_survives_when_its_replacement_is_skipped(tmp_path):
@@ -309,4 +310,6 @@ async def test_skipping_many_values_requires_take_rights(tmp_path, monkeypatch):
         assert new.names() == {}
         done = await restore_untrusted(new, without_mac(tmp_path / "backup"), take_rights=True)
         assert (done, new.names()) == ((0, 3), {"m": "map"})
-        assert len([*new._active().store.context.spans()]) == 1, "the context must have no gaps"
+        assert len([*new._runtime.active_peer().store.context.spans()]) == 1, (
+            "the context must have no gaps"
+        )

@@ -207,7 +207,7 @@ async def test_restoring_an_old_directory_does_not_roll_back_the_cluster(tmp_pat
             await a.sync(acks=2, timeout=20)
             # Wait for the delta log to be truncated, so that only range sync can repair the old
             # copy.
-            await until(lambda: not b._started().store.log)
+            await until(lambda: not b._runtime.started_peer().store.log)
             before = b.map("m").value
         shutil.rmtree(tmp_path / "a")
         (tmp_path / "old").rename(tmp_path / "a")

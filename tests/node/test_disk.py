@@ -221,8 +221,8 @@ async def test_disk_failure_stops_the_node_and_logs_once(
     settings = Config(name="n", bind="127.0.0.1:0", data_dir=tmp_path)
     with pytest.raises(DiskError, match=r"the state cannot be saved .*readonly"):  # noqa: PT012
         async with Node(settings) as node:
-            assert node._disk is not None
-            node._disk._database.execute("PRAGMA query_only = ON")
+            assert node._runtime.disk is not None
+            node._runtime.disk._database.execute("PRAGMA query_only = ON")
             node.counter("visits").increment()
             await trio.sleep_forever()
     (line,) = [record for record in caplog.records if record.levelname == "CRITICAL"]
@@ -361,7 +361,7 @@ async def test_node_becomes_ready_once_its_data_is_durable_and_stays_ready(tmp_p
         first.map("m")["k"] = "v"
         join = [str(first.address)]
         async with Node(config("second", join=join, data_dir=tmp_path)) as second:
-            await until(lambda: second._started().readiness.ready)
+            await until(lambda: second._runtime.started_peer().readiness.ready)
             assert second.map("m")["k"] == "v"
             reason = "the data is not on the disk yet"
             assert second.readiness == Readiness(ready=False, reason=reason)

@@ -156,8 +156,8 @@ def config(host: str, **settings: Any) -> Config:
 
 
 def record_socket(node: Node) -> RecordingSocket:
-    sock = RecordingSocket(node._driver.sock)
-    node._driver.sock = sock
+    sock = RecordingSocket(node._runtime.driver.sock)
+    node._runtime.driver.sock = sock
     return sock
 
 
@@ -167,7 +167,7 @@ async def join_and_crash(node: Node, host: str) -> None:
         peer = Peer(
             name="ghost", address=address_of(sock), wall=lambda: 10**18,
             secret=cluster_key(b"between us", None),
-            random=node._machine.random(), entropy=os.urandom, timing=Timing.local(),
+            random=node._runtime.system.random(), entropy=os.urandom, timing=Timing.local(),
         )  # fmt: skip
         peer.start(0, [node.address])
         with trio.fail_after(10):
@@ -188,7 +188,7 @@ async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagr
 ) -> None:
     async with Node(config(host)) as node:
         await join_and_crash(node, host)
-        peer, sock = node._peer, record_socket(node)
+        peer, sock = node._runtime.peer, record_socket(node)
         assert peer is not None
         received: list[tuple[bytes, float]] = []
         probes: list[tuple[int, str]] = []
@@ -222,7 +222,7 @@ async def test_icmp_errors_do_not_cause_a_busy_loop(host: str) -> None:
         sock = record_socket(node)
         closed_port = closed_address(host)
         for number in range(200):
-            node._driver.transmit(Transmit(b"%d" % number * 20, closed_port))
+            node._runtime.driver.transmit(Transmit(b"%d" % number * 20, closed_port))
         await trio.sleep(0.05)
         before = sock.reads
         await trio.sleep(0.3)
@@ -233,14 +233,14 @@ async def test_icmp_error_does_not_drop_unrelated_datagrams(host: str, sock: soc
     closed_port = closed_address(host)
     async with Node(config(host)) as node:
         for number in range(100):
-            node._driver.transmit(Transmit(b"lost", closed_port))
-            node._driver.transmit(Transmit(b"%d" % number, address_of(sock)))
+            node._runtime.driver.transmit(Transmit(b"lost", closed_port))
+            node._runtime.driver.transmit(Transmit(b"%d" % number, address_of(sock)))
         arrived = [sock.recv(100) for _ in range(100)]
         assert arrived == [b"%d" % number for number in range(100)]
         assert node.statistics().undelivered == {}
         before = node.statistics().datagrams_received
         for number in range(100):
-            node._driver.transmit(Transmit(b"lost", closed_port))
+            node._runtime.driver.transmit(Transmit(b"lost", closed_port))
             sock.sendto(b"%d" % number, node.address)
             if number % 10 == 0:
                 await trio.sleep(0.001)
@@ -252,7 +252,7 @@ async def test_icmp_error_does_not_drop_unrelated_datagrams(host: str, sock: soc
 @pytest.fixture
 def unlimited_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lift the time limit of a drain, so that a busy host cannot cut it short."""
-    monkeypatch.setattr("coterie.node.driver.TURN_NS", 60_000_000_000)
+    monkeypatch.setattr("coterie.node.driver.MAX_DRAIN_NS", 60_000_000_000)
 
 
 @pytest.mark.usefixtures("unlimited_drain")
@@ -260,9 +260,9 @@ async def test_single_drain_reads_both_errors_and_datagrams(host: str, sock: soc
     async with Node(config(host)) as node:
         closed_port, before = closed_address(host), node.statistics()
         for number in range(10):
-            node._driver.transmit(Transmit(b"%d" % number * 50, closed_port))
+            node._runtime.driver.transmit(Transmit(b"%d" % number * 50, closed_port))
             sock.sendto(b"x", node.address)
-        assert node._driver.drain()
+        assert node._runtime.driver.drain()
         after = node.statistics()
         assert after.datagrams_received == before.datagrams_received + 10
         assert after.dropped["refusal unknown"] == 10
@@ -271,10 +271,10 @@ async def test_single_drain_reads_both_errors_and_datagrams(host: str, sock: soc
 @pytest.mark.usefixtures("unlimited_drain")
 async def test_queued_error_is_read_even_if_no_socket_call_fails(host: str) -> None:
     async with Node(config(host)) as node:
-        real: Any = node._driver.sock
-        node._driver.transmit(Transmit(b"x" * 50, closed_address(host)))
+        real: Any = node._runtime.driver.sock
+        node._runtime.driver.transmit(Transmit(b"x" * 50, closed_address(host)))
         assert real.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED
-        assert node._driver.drain()
+        assert node._runtime.driver.drain()
         assert node.statistics().dropped == {"refusal unknown": 1}
 
 
@@ -288,12 +288,12 @@ async def test_unsendable_datagram_is_counted_and_dropped(name: str) -> None:
     attempts: list[bytes] = []
     async with Node(config("127.0.0.1")) as node:
         # The first error may belong to an earlier datagram, so the driver retries.
-        original = node._driver.sock
-        node._driver.sock = Broken(original)
-        node._driver.transmit(Transmit(b"x", closed_address("127.0.0.1")))
+        original = node._runtime.driver.sock
+        node._runtime.driver.sock = Broken(original)
+        node._runtime.driver.transmit(Transmit(b"x", closed_address("127.0.0.1")))
         assert attempts == [b"x", b"x"], "the send must be retried once"
         assert node.statistics().undelivered == {name: 1}
-        node._driver.sock = original
+        node._runtime.driver.sock = original
         node.counter("visits").increment()
         await node.sync(acks=1, timeout=1.0)
 
@@ -306,9 +306,12 @@ async def test_send_is_not_retried_when_the_buffer_is_full() -> None:
 
     attempts: list[bytes] = []
     async with Node(config("127.0.0.1")) as node:
-        original, node._driver.sock = node._driver.sock, Full(node._driver.sock)
-        node._driver.transmit(Transmit(b"x", closed_address("127.0.0.1")))
-        node._driver.sock = original
+        original, node._runtime.driver.sock = (
+            node._runtime.driver.sock,
+            Full(node._runtime.driver.sock),
+        )
+        node._runtime.driver.transmit(Transmit(b"x", closed_address("127.0.0.1")))
+        node._runtime.driver.sock = original
         assert attempts == [b"x"]
         assert node.statistics().undelivered == {"EAGAIN": 1}
 
@@ -319,13 +322,13 @@ async def test_effects_caused_by_an_icmp_error_are_performed_immediately(
     """An ICMP error can surface during a send, and add effects while earlier ones are performed."""
     sent: list[Transmit] = []
     async with Node(config("127.0.0.1")) as node:
-        peer = node._peer
+        peer = node._runtime.peer
         assert peer is not None
         more = Transmit(b"more", closed_address("127.0.0.1"))
         lists: Iterator[list[Any]] = iter([[Transmit(b"first", more.destination)], [more], []])
         transmit: Callable[[Transmit], None] = sent.append
         with monkeypatch.context() as patch:
             patch.setattr(peer, "effects", lambda: next(lists))
-            patch.setattr(node._driver, "transmit", transmit)
-            node._driver.perform()
+            patch.setattr(node._runtime.driver, "transmit", transmit)
+            node._runtime.driver.perform()
         assert [effect.datagram for effect in sent] == [b"first", b"more"]

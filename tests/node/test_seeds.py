@@ -226,7 +226,7 @@ async def test_seeds_of_another_address_family_log_a_warning(
 ) -> None:
     async with Node(config("old", join=["[fd00::1]:7847"])) as node:
         assert join_addresses(node) == []
-    assert "no join address can be called: bind is 127.0.0.1:0, and [fd00::1]:7847" in caplog.text
+    assert "no join address is reachable: bind is 127.0.0.1:0, and [fd00::1]:7847" in caplog.text
 
 
 async def test_advertise_port_defaults_to_the_bound_port() -> None:
@@ -289,8 +289,8 @@ async def test_node_follows_a_name_whose_addresses_change(resolver: Resolver) ->
 
 
 def join_addresses(node: Node) -> list[Address]:
-    assert node._peer is not None
-    return [*node._peer._reconnect._joins]
+    assert node._runtime.peer is not None
+    return [*node._runtime.peer._reconnect._joins]
 
 
 async def test_node_does_not_join_its_own_address(
@@ -312,7 +312,7 @@ async def test_node_does_not_join_its_own_address(
 async def test_lookup_result_is_ignored_after_leaving(resolver: Resolver) -> None:
     async with Node(config("gone", join=["a.test"])) as node:
         await node.leave()
-        node._call_found(seeds.Found(addresses_of("127.0.0.1"), []))
+        node._runtime.join_resolved(seeds.Found(addresses_of("127.0.0.1"), []))
         assert join_addresses(node) == []
 
 
@@ -421,7 +421,7 @@ async def test_readiness_reason_is_cleared_when_another_member_joins() -> None:
         with trio.fail_after(20):
             events = a.events()
             while not a.readiness.ready:
-                await a._driver.news(0.25)
+                await a._runtime.driver.wait_for_datagrams(0.25)
             assert a.readiness.reason == "no other member answered"
             async with Node(Config(name="b", join=[str(a.address)], **settings)):
                 await anext(events)
@@ -438,7 +438,12 @@ async def test_unreachable_advertised_address_is_logged(caplog, monkeypatch):
             Node(config("a")) as a,
             Node(config("b", join=[str(a.address)], advertise=advertised)) as b,
         ):
-            await until(lambda: f"a does not reach this node at {advertised}" in caplog.text)
+            await until(
+                lambda: (
+                    f"a cannot reach this node at its advertised address {advertised}"
+                    in caplog.text
+                )
+            )
             assert not b.readiness.ready
 
 
@@ -448,8 +453,8 @@ async def test_node_keeps_running_while_its_interface_has_no_address(
     """Simulate an unplugged cable. A supervisor would mistake an exit for a config error."""
     hosts, file = ["127.0.0.1"], tmp_path / "members"
     file.write_text("")
-    monkeypatch.setattr(udp, "cards", lambda: ["eth7"])
-    monkeypatch.setattr(udp, "of_card", lambda _: hosts)
+    monkeypatch.setattr(udp, "interface_names", lambda: ["eth7"])
+    monkeypatch.setattr(udp, "interface_addresses", lambda _: hosts)
     own = config("a", bind="eth7:0", join=[f"file://{file}"])
     async with Node(own) as a, Node(config("b")) as b:
         hosts.clear()

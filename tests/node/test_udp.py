@@ -240,7 +240,9 @@ def test_loopback_member_warns_about_remote_seeds():
     """
     messages = run_in_namespace("address add 10.9.0.5/24 dev one", code)
     assert len(messages) == 1
-    assert messages[0].startswith("10.9.0.6:7847 cannot be reached from here with 127.0.0.1:7847")
+    assert messages[0].startswith(
+        "10.9.0.6:7847 cannot be reached from here with the loopback address 127.0.0.1:7847"
+    )
 
 
 @networks
@@ -268,7 +270,7 @@ def test_node_warns_once_when_its_address_is_removed():
     """
     messages = run_in_namespace("address add 10.9.0.5/24 dev one", code)
     assert len(messages) == 1
-    assert messages[0].startswith("this machine no longer has the address 10.9.0.5")
+    assert messages[0].startswith("this host no longer has the address 10.9.0.5")
 
 
 @networks

@@ -251,7 +251,7 @@ async def test_join_response_is_sent_from_the_well_known_port(application, port)
         peer.start(0, [port])
         (request,) = [effect for effect in peer.effects() if isinstance(effect, Transmit)]
         async with Node(test_node.config("called")) as seed, trio.open_nursery() as nursery:
-            holder = Holder(application, port, seed._driver.receive_call)
+            holder = Holder(application, port, seed._runtime.driver.receive_call)
             nursery.start_soon(holder.run)
             await test_node.until(lambda: holder.listener.is_open)
             joiner.send(request.datagram)
