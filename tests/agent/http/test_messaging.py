@@ -164,8 +164,8 @@ def test_monitor_formats_each_event_kind_as_text() -> None:
     )
     event = {"kind": "event", "topic": "t", "origin": "one", "payload": "x", "sequence": 1}
     assert words(event) == 'event t from one: "x"'
-    assert words({"kind": "lost", "origin": "one", "missed": 3}) == "3 events of one are lost"
-    assert words({"kind": "lagged", "missed": 3}) == "3 lines were left out: too many at once"
+    assert words({"kind": "lost", "origin": "one", "missed": 3}) == "3 events from one were lost"
+    assert words({"kind": "lagged", "missed": 3}) == "3 lines were dropped: the client fell behind"
     assert words({"kind": "log", "level": "INFO", "message": "left"}) == "INFO left"
 
 

@@ -23,7 +23,7 @@ async def test_document_describes_every_route(monkeypatch):
     known = []
     routing = application.Routing
     monkeypatch.setattr(
-        application, "Routing", lambda routes: routing(known.extend(routes) or known)
+        application, "Router", lambda routes: routing(known.extend(routes) or known)
     )
     async with served() as address:
         agent = type("Agent", (), {"http": f"http://{address}"})

@@ -39,7 +39,7 @@ SHORT_TIMEOUT_SECONDS = 0.3
 @pytest.fixture
 async def url(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
     """Run an agent with short timeouts in this process, and yield its URL."""
-    monkeypatch.setattr(server, "IDLE_SECONDS", SHORT_TIMEOUT_SECONDS)
+    monkeypatch.setattr(server, "IDLE_TIMEOUT_SECONDS", SHORT_TIMEOUT_SECONDS)
     monkeypatch.setattr(bodies, "BODY_TIMEOUT_SECONDS", SHORT_TIMEOUT_SECONDS)
     config = Config(name="agent", bind="127.0.0.1:0", secret="s", http="127.0.0.1:0")
     with listen(Address("127.0.0.1", 0)) as listener:
@@ -311,13 +311,13 @@ async def test_failed_server_import_is_retried_without_stopping_node(
         return server.serve_http
 
     monkeypatch.setattr(daemon, "import_server", fail_at_first)
-    monkeypatch.setattr(daemon, "SERVER_RETRY", 0.01)
+    monkeypatch.setattr(daemon, "SERVER_RETRY_SECONDS", 0.01)
     async with served() as address:
         host, port = address.split(":")
         endpoint = host, int(port)
         with await trio.to_thread.run_sync(socket.create_connection, endpoint, 10) as connection:
             assert b" 200 " in await trio.to_thread.run_sync(request, connection)
-    assert "HTTP is not answered" in caplog.text
+    assert "the HTTP server failed" in caplog.text
 
 
 async def test_early_disconnect_logs_no_error(url: str, caplog) -> None:

@@ -52,9 +52,9 @@ async def test_agent_with_certificate_serves_only_https(issuer):
             assert agent_name(Client(f"https://{address}", ca=issuer.cert)) == "agent"
             done = curl("--cacert", issuer.cert, f"https://{address}/v1/status")
             assert json.loads(done.stdout)["http"] == f"https://{address}"
-            with pytest.raises(AgentUnreachableError, match=r"certificate is refused.*--ca FILE"):
+            with pytest.raises(AgentUnreachableError, match=r"cannot verify.*--ca FILE"):
                 agent_name(Client(f"https://{address}"))
-            with pytest.raises(AgentUnreachableError, match=r"speaks HTTPS\); try: https://"):
+            with pytest.raises(AgentUnreachableError, match=r"requires HTTPS\); try: https://"):
                 agent_name(Client(f"http://{address}"))
             done = curl("--data-binary", "x" * 100_000, f"http://{address}/v1/leave")
             assert json.loads(done.stdout)["status"] == 400
@@ -125,7 +125,7 @@ async def test_renewed_certificate_applies_to_new_connections_and_keeps_existing
                 shutil.copy(second.cert, cert)
                 # The matching key has not been installed yet, so the old certificate stays in use.
                 assert served_common_name(address, issuer.cert) == "first"
-                assert "does not fit" in caplog.text
+                assert "does not match" in caplog.text
                 shutil.copy(second.key, key)
                 assert served_common_name(address, issuer.cert) == "second"
                 with Client(f"https://{address}", ca=issuer.cert) as client:
@@ -148,7 +148,7 @@ async def test_client_certificate_is_required_when_client_ca_is_set(issuer, tmp_
                 agent_name(Client(url, ca=issuer.cert, cert=client.cert, key=client.key)) == "agent"
             )
             for pair in ({}, {"cert": other_ca.cert, "key": other_ca.key}):
-                with pytest.raises(AgentUnreachableError, match=r"refuses this client.*--cert"):
+                with pytest.raises(AgentUnreachableError, match=r"rejected this client.*--cert"):
                     agent_name(Client(url, ca=issuer.cert, **pair))
             done = curl("--cacert", issuer.cert, f"{url}/healthz")
             assert "certificate required" in done.stderr
@@ -166,19 +166,19 @@ async def test_expired_certificate_is_reported_by_client_and_agent(issuer, caplo
 
         await trio.to_thread.run_sync(check)
         # The agent only logs the expiry and keeps running, because other members depend on it.
-        assert "has expired on" in caplog.text
+        assert "expired on" in caplog.text
 
 
 async def test_doctor_reports_rejected_certificate(issuer, monkeypatch, capsys):
     old = signed(issuer, "old", days=-1)
-    monkeypatch.setattr(offline_checks, "agents", lambda: iter([os.getpid()]))
-    monkeypatch.setattr(Ports, "called", lambda *_: [])
+    monkeypatch.setattr(offline_checks, "local_agent_pids", lambda: iter([os.getpid()]))
+    monkeypatch.setattr(Ports, "listen_addresses", lambda *_: [])
     async with served(http_cert=old.cert, http_key=old.key) as address:
         arguments = ("doctor", "--agent", f"https://{address}", "--ca", str(issuer.cert))
         assert await trio.to_thread.run_sync(run, *arguments) == 1
     assert capsys.readouterr().out == (
-        f"agent: cannot reach https://{address} (its certificate is refused: certificate has"
-        " expired); try: a new certificate in the file of its http_cert\n"
+        f"agent: cannot reach https://{address} (cannot verify the agent's certificate: certificate has"
+        " expired); try: renew the certificate in the agent's http_cert\n"
     )
 
 
@@ -189,7 +189,7 @@ def test_certificate_expiry_is_logged_once_before_and_once_after(issuer, monkeyp
         monkeypatch.setattr(time, "time", lambda days=days: now + days * 86400)
         certificates.context()
         certificates.context()
-        assert [caplog.text.count(text) for text in ("expires on", "has expired on")] == expected
+        assert [caplog.text.count(text) for text in ("expires on", "expired on")] == expected
 
 
 async def test_metrics_and_doctor_report_certificate_expiry(issuer):
@@ -205,7 +205,7 @@ async def test_metrics_and_doctor_report_certificate_expiry(issuer):
                 assert 86400 < float(left) <= 2 * 86400
                 findings = client.get("v1", "doctor")["findings"]
                 (what,) = [each["what"] for each in findings if each["check"] == "certificate"]
-                assert what.startswith("that of this agent expires on 20")
+                assert what.startswith("this agent's certificate expires on 20")
 
         await trio.to_thread.run_sync(check)
 
@@ -216,13 +216,13 @@ def test_invalid_certificate_or_key_error_names_the_setting(issuer, tmp_path):
     openssl("pkey", "-in", server.key, "-aes128", "-passout", "pass:word", "-out", locked)
     absent = tmp_path / "absent"
     for cert, key, ca, expected in (
-        (server.cert, issuer.key, None, "http_key: .*does not fit"),
-        (server.cert, None, None, "http_cert: .*no certificate with its key"),
-        (server.cert, server.cert, None, "http_key: .*are no certificate and its key"),
+        (server.cert, issuer.key, None, "http_key: .*does not match"),
+        (server.cert, None, None, "http_cert: .*must contain a certificate and its key"),
+        (server.cert, server.cert, None, "http_key: .*must be a PEM certificate and its key"),
         (absent, None, None, "http_cert: cannot read .*No such file"),
         (server.cert, absent, None, "http_key: cannot read .*No such file"),
         (server.cert, tmp_path, None, "http_key: cannot read .*Is a directory"),
-        (server.cert, server.key, server.key, "http_client_ca: .*no certificate"),
+        (server.cert, server.key, server.key, "http_client_ca: .*must contain a certificate"),
         (server.cert, locked, None, "http_key: .*passphrase.*openssl pkey"),
     ):
         with pytest.raises(ConfigError, match=expected):
@@ -233,7 +233,7 @@ def test_world_readable_key_logs_warning(issuer, caplog):
     pair = signed(issuer, "open")
     pair.key.chmod(0o644)
     Certificates(pair.cert, pair.key, None)
-    assert "can be read by every user" in caplog.text
+    assert "is world-readable" in caplog.text
 
 
 def test_agent_with_unusable_certificate_does_not_start(issuer):
@@ -269,6 +269,6 @@ def test_remote_operator_needs_token_and_trusted_ca(issuer, tmp_path):
     table, same, forbidden, unknown, untrusted = from_outside(texts[0], texts[1:])
     assert "pod" in table
     assert "pod" in same
-    assert "the token 'ops' is for read, and this needs admin" in forbidden
-    assert "bearer token; try: --token-file FILE, or COTERIE_TOKEN" in unknown
+    assert "the token 'ops' has scope read, but admin is required" in forbidden
+    assert "bearer token; try: pass --token-file FILE or set COTERIE_TOKEN" in unknown
     assert "certificate" in untrusted

@@ -162,7 +162,7 @@ async def test_prefix_token_is_confined_to_its_prefix(tokens):
 
 
 async def test_stream_is_aborted_when_token_is_revoked(tokens, monkeypatch):
-    monkeypatch.setattr(streams, "KEEP_ALIVE", 0.05)
+    monkeypatch.setattr(streams, "KEEP_ALIVE_SECONDS", 0.05)
     file, secrets = tokens
     async with served(http_tokens=file) as address:
 
@@ -185,7 +185,7 @@ async def test_stream_is_aborted_when_token_is_revoked(tokens, monkeypatch):
 
 
 async def test_client_reports_token_revoked_during_stream(tokens, monkeypatch):
-    monkeypatch.setattr(streams, "KEEP_ALIVE", 0.05)
+    monkeypatch.setattr(streams, "KEEP_ALIVE_SECONDS", 0.05)
     file, secrets = tokens
     async with served(http_tokens=file) as address:
 
@@ -205,7 +205,7 @@ async def test_cluster_and_agent_changes_require_admin_scope(tokens, monkeypatch
     found = []
     routing = application.Routing
     monkeypatch.setattr(
-        application, "Routing", lambda routes: routing(found.extend(routes) or found)
+        application, "Router", lambda routes: routing(found.extend(routes) or found)
     )
     async with served(http_tokens=tokens[0]) as address:
         await trio.to_thread.run_sync(partial(token_request, address, None, "GET", "/healthz"))
@@ -264,7 +264,7 @@ async def test_client_and_cli_send_token(tokens, tmp_path):
             assert (done.returncode, "is for read" in done.stderr) == (1, True)
             done = command("members", "--agent", address, "--token-file", file)
             assert done.returncode == 2
-            assert "has no token" in done.stderr
+            assert "must contain exactly one token" in done.stderr
             done = command("members", "--agent", address, COTERIE_TOKEN="two words")
             assert "two words" not in done.stderr
             assert done.returncode == 2

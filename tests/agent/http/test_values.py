@@ -23,7 +23,7 @@ def test_bounded_counter_never_goes_below_zero(agent):
     assert ask(agent, "POST", seats, '{"increment": -2}')[2] == {"value": 3, "rights": 3}
     too_few = assert_problem(ask(agent, "POST", seats, '{"increment": -4}'), 409)
     assert too_few["rights"] == 3
-    assert too_few["detail"].startswith("there are rights to 3 here, not to 4: ")
+    assert too_few["detail"].startswith("this replica has rights to 3, but needs 4: ")
     assert ask(agent, "GET", seats)[2] == {"value": 3, "rights": 3}
     itself = json.dumps({"amount": 1, "to": "solo"})
     assert ask(agent, "POST", f"{seats}/transfer", itself)[2] == {"value": 3, "rights": 3}
