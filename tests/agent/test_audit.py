@@ -123,9 +123,8 @@ def test_verify_reports_first_invalid_record(path, capsys):
         for name in "abc":
             trio.run(put, audit, name)
     digest = checked([path]).hash
-    assert (
-        f"records 1 to 3 are as they were written\nthe hash of the last one is {digest}"
-        in printed(capsys, "audit", "verify", str(path), "--expect", digest)
+    assert f"records 1 to 3 are intact\nthe hash of the last record is {digest}" in printed(
+        capsys, "audit", "verify", str(path), "--expect", digest
     )
     good = path.read_bytes()
     path.write_bytes(good.replace(b"ops", b"eve", 2).replace(b"eve", b"ops", 1))
@@ -153,7 +152,7 @@ def test_commands_accept_shell_glob_of_rotated_logs(path, capsys):
         assert f"{path}.salts-wal" in files
         assert run("audit", "verify", *files) == 0
         out, err = capsys.readouterr()
-        assert out.startswith("records 1 to 3 are as they were written\n")
+        assert out.startswith("records 1 to 3 are intact\n")
         assert err == ""
         assert printed(capsys, "audit", "show", *files, "--name", "carts").count("put map") == 3
         records = printed(capsys, "audit", "export", *files).splitlines()

@@ -37,7 +37,7 @@ async def wait_until(condition):
 
 async def wait_for_sessions(node, agents):
     """Wait until `node` knows all `agents` and has established a session with each."""
-    peer = node._driver.peer
+    peer = node._runtime.driver.peer
     await wait_until(lambda: len(peer.members()) > len(agents.running))
     await wait_until(lambda: all(p.answered for p in [*peer._channel.pairs._pairs.values()]))
 
@@ -52,7 +52,7 @@ async def test_member_cannot_impersonate_another_member():
         victim, other = agents.running
         async with joining_node(agents) as thief:
             await wait_for_sessions(thief, agents)
-            peer = thief._driver.peer
+            peer = thief._runtime.driver.peer
             record = peer._membership.get(other.name)
             peer._outbox._sender = (
                 peer._membership.me.epoch,
@@ -62,7 +62,7 @@ async def test_member_cannot_impersonate_another_member():
             forged = [said(peer, victim.name, left_claim) for _ in range(10)]
             peer._outbox._sender = -1, b""
             for datagram in forged:
-                thief._driver.sock.sendto(datagram, victim.address)
+                thief._runtime.driver.sock.sendto(datagram, victim.address)
             with victim.client() as client:
 
                 def all_dropped():
@@ -78,7 +78,7 @@ async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations
     with Agents(1) as agents:
         async with joining_node(agents) as stolen:
             await wait_for_sessions(stolen, agents)
-            peer, recorded = stolen._driver.peer, []
+            peer, recorded = stolen._runtime.driver.peer, []
             receive, pairs = peer.receive, peer._channel.pairs
 
             def record(datagram, *rest, **kwargs):
@@ -93,7 +93,7 @@ async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations
                 key_boundaries.append(len(recorded))
                 if len(key_boundaries) < 3:
                     peer._key_rotation._keep_key_until = 0
-                    stolen._do(peer._key_rotation.rotate, clock())
+                    stolen._runtime.apply(peer._key_rotation.rotate, clock())
             others = {pair.other for pair in pairs._pairs.values()}
             keys = [Pair(*one, theirs) for one in pairs._privates for theirs in others]
             keys += pairs._pairs.values()
@@ -121,7 +121,7 @@ def test_cloned_hosts_never_reuse_a_nonce_for_different_plaintexts(tmp_path, mon
     try:
         a.start()
         sent = []
-        monkeypatch.setattr(recording, "started", start_unforked)
+        monkeypatch.setattr(recording, "spawn_agent", start_unforked)
         monkeypatch.setattr(demo.subprocess, "Popen", ClonedAgentProcess)
         for _ in range(2):
             before = len(relay.recorded)

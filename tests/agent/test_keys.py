@@ -113,7 +113,7 @@ def test_secret_is_rotated_without_downtime(agents: list[Agent], run: Run, tmp_p
     new = write_new_secret(tmp_path / "new")
     secret_file.write_text((tmp_path / "new").read_text())
     send_sighup(b)
-    until(lambda: "first coterie keys add FILE" in b.log.read_text())
+    until(lambda: "first run coterie keys add FILE" in b.log.read_text())
     assert keys(a) == [{**old, "settings": ["a", "c"]}]
 
     code, id_, _ = run("keys", "add", new)
@@ -124,14 +124,17 @@ def test_secret_is_rotated_without_downtime(agents: list[Agent], run: Run, tmp_p
         {"id": id_, "members": everyone, "settings": ["b"]},
     ]
     code, _, stderr = run("keys", "remove", old["id"])
-    assert (code, stderr.partition(";")[0]) == (1, "coterie: these have it in their settings: a, c")
+    assert (code, stderr.partition(";")[0]) == (
+        1,
+        "coterie: these members have it in their settings: a, c",
+    )
     restart(c, a.gossip)
     until(lambda: keys(a)[1]["settings"] == ["b", "c"])
     assert run("keys", "remove", old["id"], "--force") == (0, "", "")
 
     # An agent with a data directory keeps working without the new setting, but logs a reminder. An
     # agent that already has the new setting does not.
-    hint = "put that into `secret_file` before the next start"
+    hint = "put a valid secret in `secret_file` before the next start"
     until(lambda: hint in a.log.read_text())
     assert hint not in b.log.read_text()
     secret_file.write_text((tmp_path / "new").read_text())
@@ -147,7 +150,7 @@ def test_member_configured_with_removed_secret_rejoins_using_its_keyring(
     secret_file = a.directory / "secret"
     previous = secret_file.read_text()
     (old,) = keys(a)
-    hint = "put that into `secret_file` before the next start"
+    hint = "put a valid secret in `secret_file` before the next start"
     hints_before = b.log.read_text().count(hint)
     # This agent misses the entire rotation.
     b.kill()
@@ -186,14 +189,20 @@ def test_invalid_keyring_changes_are_rejected_with_hints(
     known = before[0]["id"]
     for arguments, expected in (
         (["keys", "add", f"{tmp_path}/missing"], "No such file"),
-        (["keys", "add", f"{tmp_path}/empty"], "is empty; try: coterie keygen > FILE"),
-        (["keys", "add", f"{tmp_path}/bytes"], "is not text; try: coterie keygen > FILE"),
-        (["keys", "remove", "zz"], "no valid secret has the id 'zz'; try: coterie keys list"),
-        (["keys", "remove", known], "the only secret; try: first coterie keys add FILE"),
-        (["keys", "remove", known, "--force"], "the only secret; try: first coterie keys add"),
-        (["expel", "d", "--secret-file", new], "no member 'd'; try: coterie members"),
-        (["expel", "a", "--secret-file", new], "expel itself; try: the same at another member"),
-        (["expel", "b", "--secret-file", secret], "valid already: the expelled may know it; try:"),
+        (["keys", "add", f"{tmp_path}/empty"], "is empty; try: run coterie keygen > FILE"),
+        (
+            ["keys", "add", f"{tmp_path}/bytes"],
+            "is not a text file; try: run `coterie keygen > FILE`",
+        ),
+        (["keys", "remove", "zz"], "no valid secret has the id 'zz'; try: run coterie keys list"),
+        (["keys", "remove", known], "the only secret; try: first run coterie keys add FILE"),
+        (["keys", "remove", known, "--force"], "the only secret; try: first run coterie keys add"),
+        (["expel", "d", "--secret-file", new], "no member 'd'; try: run coterie members"),
+        (["expel", "a", "--secret-file", new], "expel itself; try: repeat this on another member"),
+        (
+            ["expel", "b", "--secret-file", secret],
+            "already valid: the expelled members may know it; try:",
+        ),
     ):
         code, out, err = run(*arguments)
         assert code
@@ -224,7 +233,9 @@ def test_keyring_change_keeps_propagating_after_timeout(
     finally:
         os.kill(c.pid, signal.SIGCONT)
     assert code == 1
-    assert stderr.endswith("not known to hold it: c; the change stays, and goes on spreading")
+    assert stderr.endswith(
+        "not acknowledged by: c; the change is not rolled back and continues to propagate"
+    )
     until(lambda: [key["members"] for key in keys(a)] == [["a", "b", "c"]] * 2)
 
 
@@ -235,7 +246,10 @@ def test_expelled_agent_cannot_rejoin(agents: list[Agent], run: Run, tmp_path: P
     new = write_new_secret(tmp_path / "new")
     expel = "expel", "c", "--secret-file", new
     code, _, stderr = run(*expel)
-    assert (code, stderr.partition(";")[0]) == (1, "coterie: these are on the same machine: a, b")
+    assert (code, stderr.partition(";")[0]) == (
+        1,
+        "coterie: these members are on the same host: a, b",
+    )
     assert run(*expel, "--force") == (0, "", "")
     for arguments in (
         ("keys", "add", str(secret_file)),
@@ -243,7 +257,7 @@ def test_expelled_agent_cannot_rejoin(agents: list[Agent], run: Run, tmp_path: P
     ):
         code, _, stderr = run(*arguments)
         assert code == 1
-        assert stderr.endswith("; try: coterie keygen > new-secret, and that file")
+        assert stderr.endswith("; try: run coterie keygen > new-secret, and use that file")
     (key,) = keys(b)
     assert key["members"] == ["a", "b"]
     assert states(a) == states(b) == {"a": "alive", "b": "alive", "c": "left"}
@@ -252,7 +266,7 @@ def test_expelled_agent_cannot_rejoin(agents: list[Agent], run: Run, tmp_path: P
     b.client.request("PUT", "v1", "maps", "m", "from b", body="1")
     until(lambda: a.client.get("v1", "maps", "m")["value"] == {"from b": 1})
     restart(c, a.gossip)
-    until(lambda: "cannot read what this node sends" in c.log.read_text())
+    until(lambda: "cannot decrypt messages from this node" in c.log.read_text())
     assert states(a)["c"] == "left"
 
     secret_file.write_text((tmp_path / "new").read_text())

@@ -77,12 +77,14 @@ def test_reloadable_settings_apply_immediately(
     client.request("POST", "v1", "broadcast", body='{"topic": "deploy"}')
     until((tmp_path / "deployed").exists)
     assert main(["map", "put", "m", "key", "x" * 100, "--agent", client.agent]) == 2
-    assert "larger than max_value, 10" in capsys.readouterr().err
+    assert "exceeds the max_value limit of 10" in capsys.readouterr().err
 
 
 def test_invalid_configuration_is_not_applied(reload: Callable[[str, str], Client]) -> None:
     invalid = UPDATED_CONFIG.replace('"lan"', '"moon"')
-    client = reload(invalid, "cannot reload the settings: profile: 'moon' is not lan")
+    client = reload(
+        invalid, "cannot reload the settings: profile: must be lan, wan or local, got 'moon'"
+    )
     assert client.get("v1", "tags") == {"tags": {"mine": "1", "role": "web", "zone": "a"}}
 
 

@@ -40,7 +40,7 @@ def ask(*_, **__):
 socket.getaddrinfo = ask
 from coterie.node.network import seeds
 from coterie.cli.command import main
-seeds.PATIENCE = 1000
+seeds.STARTUP_TIMEOUT_SECONDS = 1000
 sys.exit(main(["agent", "--dev", "--http", "127.0.0.1:0", "--join", "name.test"]))
 """
 """Runs an agent whose startup hangs in a DNS lookup."""

@@ -29,7 +29,7 @@ NEXT = {
         "PROTOCOL = 3": "PROTOCOL = 4",
         # Each claim has extra bytes, and each probe carries a message type that earlier releases do
         # not know.
-        "return PAIRED + public": "return PAIRED + public + b'later'",
+        "return SESSION_KEY_PREFIX + public": "return SESSION_KEY_PREFIX + public + b'later'",
     },
     "gossip/dispatch.py": {
         "import (\n    Ack,": "import (\n    Later,\n    Ack,",
@@ -46,7 +46,7 @@ NEXT = {
         "class Nack(": "class Later(NamedTuple):\n    text: str\n\n\nclass Nack(",
         "    17: (Admission,": "    200: (Later, (name,)),\n    17: (Admission,",
         "    16: (AdmissionRequest, (_hash,)),": "    16: (AdmissionRequest, (_hash, u64)),",
-        "has: it need not be sent again.\"\"\"\n": "has: it need not be sent again.\"\"\"\n"
+        "response can omit it.\"\"\"\n": "response can omit it.\"\"\"\n"
         "    later: int = 7\n",
     },
 }  # fmt: skip
@@ -118,7 +118,7 @@ def release_without_keyring(tmp_path: Path) -> Path:
 @pytest.fixture
 def agents(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Agent]]:
     # A forked agent would ignore PYTHONPATH and run this release.
-    monkeypatch.setattr("coterie.cli.demo.cluster.started", start_unforked)
+    monkeypatch.setattr("coterie.cli.demo.cluster.spawn_agent", start_unforked)
     cluster = Cluster("abc")
     try:
         yield cluster.agents

@@ -43,7 +43,7 @@ async def all_pages(fetch, **query):
 
 
 async def test_pagination_returns_each_entry_once_in_order(fetch, monkeypatch):
-    monkeypatch.setattr(browsing, "ROWS", 40)
+    monkeypatch.setattr(browsing, "MAX_PAGE_ROWS", 40)
     entries = {f"key-{number:04}": number for number in range(120)}
     await fetch("PUT", "/v1/maps/big", json.dumps(entries))
     await fetch("PUT", "/v1/sets/big-set", json.dumps(list(entries)))

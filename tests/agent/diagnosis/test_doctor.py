@@ -29,7 +29,7 @@ SECOND = 1_000_000_000
 @pytest.fixture(autouse=True)
 def relaxed_thresholds(monkeypatch):
     """Prevent findings that are caused by a busy host or by the log output of other tests."""
-    monkeypatch.setattr(doctor, "RECENT", RecentEvents())
+    monkeypatch.setattr(doctor, "RECENT_EVENTS", RecentEvents())
     for name in ("MAX_LOOP_LAG_SECONDS", "MAX_FSYNC_SECONDS"):
         monkeypatch.setattr(doctor, name, math.inf)
     monkeypatch.setattr(doctor, "QUERY_TIMEOUT_SECONDS", 0.5)
@@ -39,7 +39,7 @@ def serve_stats(node, ahead=0):
     """Make `node` respond to stats queries like an agent, with its clock `ahead` seconds fast."""
 
     def answer(question):
-        stats = vitals(node._started(), question.payload)
+        stats = vitals(node._runtime.started_peer(), question.payload)
         return stats | {"clock": stats["clock"] + ahead * SECOND}
 
     node.answer(VITALS, answer)
@@ -92,7 +92,11 @@ async def test_broken_link_is_reported_with_the_address():
             serve_stats(node)
         await until(lambda: len(one.members()) == len(two.members()) == len(three.members()) == 3)
         one.block([two.address])
-        await until(lambda: "two" in one._peer.unreached() and "one" in two._peer.unreached())
+        await until(
+            lambda: (
+                "two" in one._runtime.peer.unreached() and "one" in two._runtime.peer.unreached()
+            )
+        )
         assert await findings_of(one, "address") == [
             "this agent cannot reach two",
             f"two cannot reach this agent at {one.address}",
@@ -171,7 +175,9 @@ async def test_number_of_reported_sources_is_limited():
         long_ago = clock() - round(doctor.RECENT_WINDOW_SECONDS * SECOND)
         for number in range(12):
             source = Address(f"127.0.1.{number}", 9)
-            one._started()._inbox.unopened.count(source, long_ago if number < 2 else clock())
+            one._runtime.started_peer()._inbox.unopened.count(
+                source, long_ago if number < 2 else clock()
+            )
         content = await examine(one)
     messages = [each["what"] for each in content["findings"] if each["check"] == "datagrams"]
     assert len(messages) == doctor.MAX_LISTED_SOURCES + 1
@@ -181,7 +187,7 @@ async def test_number_of_reported_sources_is_limited():
 
 async def test_slow_disk_full_disk_and_low_file_limit_are_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(doctor, "MAX_FSYNC_SECONDS", 0)
-    monkeypatch.setattr(findings, "FREE_BYTES_MIN", 2**80)
+    monkeypatch.setattr(findings, "MIN_FREE_BYTES", 2**80)
     monkeypatch.setattr(doctor, "MIN_FILE_LIMIT", 2**62)
     async with Node(config("one", data_dir=tmp_path)) as one:
         content = await examine(one)
