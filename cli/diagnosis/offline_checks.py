@@ -30,7 +30,8 @@ from coterie.agent.command_handlers import missing
 from coterie.agent.diagnosis.findings import Finding, shortage
 from coterie.agent.process.log_format import RecentEvents
 from coterie.gossip import Address
-from coterie.node.config import Config, misspelt
+from coterie.node.config import Config
+from coterie.node.config_loading import misspelt
 from coterie.node.errors import ConfigError, StartError
 from coterie.node.key_derivation import as_key
 from coterie.node.network.addresses import FILE, HTTP_PORT

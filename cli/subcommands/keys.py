@@ -46,7 +46,7 @@ def add(subparsers: Subparsers) -> None:
 def read_new_secret(path: str) -> str:
     """Read a secret from the file `path`, and log a warning if it is a passphrase."""
     # Import these lazily to keep the startup of the CLI fast.
-    from coterie.node.config import read_secret
+    from coterie.node.config_loading import read_secret
     from coterie.node.key_derivation import as_key
 
     secret = read_secret(path)

@@ -56,12 +56,12 @@ def test_closing_stdout_early_is_an_error(agent, subcommand):
 def test_backup_and_restore_errors_are_one_line(agent, capsys, tmp_path):
     wrong = tmp_path / "wrong"
     wrong.write_text("some text")
-    assert "this is no backup" in failing(capsys, 1, "restore", str(wrong))
+    assert "it has no backup header" in failing(capsys, 1, "restore", str(wrong))
     for words in ["restore", tmp_path / "absent"], ["backup", tmp_path / "absent" / "file"]:
         done = subprocess.run([*COTERIE, *words], capture_output=True, text=True, check=False)
         message = f"operating system error on {words[1]} (No such file or directory)"
         assert (done.returncode, done.stdout, done.stderr) == (1, "", f"coterie: {message}\n")
-    assert "is no file" in failing(capsys, 1, "backup", str(tmp_path))
+    assert "is not a regular file" in failing(capsys, 1, "backup", str(tmp_path))
     unreachable = ["--agent", "127.0.0.1:1"]
     assert "cannot reach" in failing(capsys, 3, "backup", str(tmp_path / "new"), *unreachable)
     assert "cannot reach" in failing(capsys, 3, "restore", str(wrong), *unreachable)
@@ -111,7 +111,7 @@ def test_interrupted_backup_download_raises():
         blocks = Client(solo.http, timeout=20).download("v1", "backup")
         next(blocks)
         os.kill(solo.pid, signal.SIGKILL)
-        with pytest.raises(AgentUnreachableError, match=r"broke off|reset"):
+        with pytest.raises(AgentUnreachableError, match=r"cut off|reset"):
             list(blocks)
     finally:
         cluster.close(keep_logs=False)

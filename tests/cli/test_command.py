@@ -16,7 +16,7 @@ import pytest
 from coterie.cli import command
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.subcommands import parser, registry
-from coterie.node.config import ENVIRONMENT, OTHER_VARIABLES
+from coterie.node.config_loading import ENVIRONMENT, OTHER_VARIABLES
 from coterie.node.key_derivation import new_secret
 from coterie.node.network import udp
 from coterie.node.storage.disk import Disk
@@ -240,7 +240,7 @@ def test_unresponsive_agent_exits_with_3(capsys: Output) -> None:
     with socket.create_server(("127.0.0.1", 0)) as unresponsive:
         url = f"http://127.0.0.1:{unresponsive.getsockname()[1]}"
         line = failing(capsys, 3, "digest", "--agent", url, "--timeout", "50ms")
-        assert "no answer in 0.05 s" in line
+        assert "no response within 0.05 s" in line
 
 
 @pytest.mark.parametrize(
@@ -375,7 +375,7 @@ def test_agent_rejects_invalid_settings(tmp_path: Path, capsys: Output) -> None:
     file.write_text('nmae = "web-1"\n')
     assert "nmae" in settings_error("--config", str(file))
     file.write_text("name = web-1\n")
-    assert "is not TOML" in settings_error("--config", str(file))
+    assert "is not valid TOML" in settings_error("--config", str(file))
     absent = str(tmp_path / "absent")
     assert absent in settings_error("--config", absent)
     assert absent in settings_error("--secret-file", absent)
@@ -396,8 +396,8 @@ def test_agent_exits_with_1_if_interface_has_no_address_yet(
     monkeypatch: pytest.MonkeyPatch, capsys: Output
 ) -> None:
     """This happens during boot, and a supervisor would not restart the agent after exit code 2."""
-    monkeypatch.setattr(udp, "cards", lambda: ["eth7"])
-    monkeypatch.setattr(udp, "of_card", lambda _: [])
+    monkeypatch.setattr(udp, "interface_names", lambda: ["eth7"])
+    monkeypatch.setattr(udp, "interface_addresses", lambda _: [])
     assert "'eth7' has no address" in failing(capsys, 1, "agent", "--bind", "eth7")
     assert "eth7" in failing(capsys, 2, "agent", "--bind", "eth8")
 
@@ -436,8 +436,8 @@ def test_agent_does_not_start_without_correct_disk_key(tmp_path: Path) -> None:
     data = tmp_path / "data"
     Disk(data, [key.read_bytes()]).close()
     options = ["--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data-dir", str(data)]
-    assert "there is no disk key); try: --disk-key-file FILE" in agent_startup_error(*options)
-    assert "another disk key); try: " in agent_startup_error(
+    assert "no disk key is set); try: pass --disk-key-file FILE" in agent_startup_error(*options)
+    assert "a different disk key); try: " in agent_startup_error(
         *options, "--disk-key-file", str(other)
     )
     other.unlink()

@@ -46,10 +46,10 @@ def test_owner_prints_owning_member(agent, capsys):
     assert printed(capsys, "owner", "device 17", "--mine") == ""
     assert json.loads(printed(capsys, "owner", "k", "-o", "json"))["owners"][0]["name"] == "solo"
     error = failing(capsys, 1, "owner", "k", "--where", "role=web", "--where", "zone~eu*")
-    assert "no member may own 'k'" in error
+    assert "no member is eligible to own 'k'" in error
     assert run("owner", "k", "--mine", "--weights", "absent") == 1
     assert "TAG=TEXT" in failing(capsys, 2, "owner", "k", "--where", "role")
-    assert "from 1" in failing(capsys, 2, "owner", "k", "-n", "0")
+    assert "must be a positive integer" in failing(capsys, 2, "owner", "k", "-n", "0")
 
 
 def test_leader_prints_current_leader(agent, capsys):

@@ -67,7 +67,7 @@ def test_offline_doctor_checks_settings_data_dir_and_port(
     tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Hide the agents that other tests have started.
-    monkeypatch.setattr(offline_checks, "agents", lambda: iter(()))
+    monkeypatch.setattr(offline_checks, "local_agent_pids", lambda: iter(()))
     file = tmp_path / "agent.toml"
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
@@ -89,7 +89,7 @@ def test_offline_doctor_checks_settings_data_dir_and_port(
     file.write_text('nam = "x"')
     code, lines = run_lines(capsys, *arguments)
     assert code == 1
-    assert lines[1:] == [f"settings: nam: no such setting in '{file}'; try: name"]
+    assert lines[1:] == [f"settings: nam: no such setting in '{file}'; try: use name"]
     file.write_text("# later")
     assert run_lines(capsys, *arguments)[1][1] == f"settings: {file} has no settings"
 
@@ -113,20 +113,20 @@ def test_doctor_takes_agent_address_from_config_file(
     assert (code, second_lines[:2]) == (1, lines[:2])
     file.write_text('nam = "x"')
     code, lines = run_lines(capsys, "doctor", "--config", str(file))
-    assert (code, lines) == (1, [f"settings: nam: no such setting in '{file}'; try: name"])
+    assert (code, lines) == (1, [f"settings: nam: no such setting in '{file}'; try: use name"])
 
 
 def test_offline_doctor_reports_low_disk_space(
     tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(offline_checks, "agents", lambda: iter(()))
-    monkeypatch.setattr(findings, "FREE_BYTES_MIN", 2**80)
+    monkeypatch.setattr(offline_checks, "local_agent_pids", lambda: iter(()))
+    monkeypatch.setattr(findings, "MIN_FREE_BYTES", 2**80)
     file = tmp_path / "agent.toml"
     file.write_text(f'bind = "127.0.0.1:0"\ndata_dir = "{tmp_path}/data"\n')
     arguments = ("doctor", "--agent", f"127.0.0.1:{free_port()}", "--config", str(file))
     code, (_, line) = run_lines(capsys, *arguments)
     assert code == 1
-    assert re.fullmatch(rf"disk: {tmp_path} has \d+ MiB left; try: make room", line)
+    assert re.fullmatch(rf"disk: {tmp_path} has only \d+ MiB free; try: free up disk space", line)
 
 
 def test_doctor_names_process_using_agent_port(capsys: Output) -> None:
@@ -140,7 +140,7 @@ def test_doctor_names_process_using_agent_port(capsys: Output) -> None:
         thread.join()
         server.server_close()
     assert code == 1
-    assert "is no coterie agent" in lines[0]
+    assert "is not a coterie agent" in lines[0]
     assert f"process {os.getpid()} (" in lines[1]
     assert lines[1].endswith("but is not an agent; try: change --http and --agent")
 
@@ -215,7 +215,7 @@ def test_debug_bundle_is_written_without_agent(tmp_path: Path, capsys: Output) -
     assert f"{path} has only local diagnostics" in capsys.readouterr().err
     with tarfile.open(path) as archive:
         assert len(archive.getnames()) == 2
-    assert "is no file that could be replaced" in failing(capsys, 1, "debug", str(tmp_path))
+    assert "it is not a regular file" in failing(capsys, 1, "debug", str(tmp_path))
 
 
 def test_top_prints_one_sample_when_piped(agent: Agent, capsys: Output) -> None:

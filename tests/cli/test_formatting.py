@@ -92,9 +92,9 @@ def test_offline_doctor_lists_only_http_api_addresses(
     agent: Agent, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = agent.http.removeprefix("http://")
-    monkeypatch.setattr(offline_checks, "agents", lambda: iter([7]))
+    monkeypatch.setattr(offline_checks, "local_agent_pids", lambda: iter([7]))
     others = [agent.gossip, "127.0.0.1:9"]
-    monkeypatch.setattr(offline_checks.Ports, "called", lambda *_: [*others, address])
+    monkeypatch.setattr(offline_checks.Ports, "listen_addresses", lambda *_: [*others, address])
     assert run("doctor", "--agent", "127.0.0.1:9") == 1
     out = capsys.readouterr().out
     assert f"agents on this host are listening on {address}; try: pass --agent {address}\n" in out

@@ -162,7 +162,7 @@ def test_render_once_gives_up_if_agent_stays_unreachable(
         (["template", "absent/out"], 1, "no such directory"),
         (["template", "."], 1, "not a regular file"),
         (["template", "out", "--exec", "./absent"], 2, "command not found: './absent'"),
-        (["template", "out", "--agent", "ftp://a"], 2, "neither"),
+        (["template", "out", "--agent", "ftp://a"], 2, "invalid address"),
         (["wrong", "out"], 1, "'nothing' is undefined"),
     ],
 )
@@ -269,7 +269,7 @@ def test_watch_reconnects_after_agent_restart(tmp_path):
 
 async def test_render_and_lead_survive_token_rotation(tmp_path, monkeypatch, template):
     # The agent revalidates tokens at every keep-alive.
-    monkeypatch.setattr(streams, "KEEP_ALIVE", 0.05)
+    monkeypatch.setattr(streams, "KEEP_ALIVE_SECONDS", 0.05)
     (old_token, one), (new_token, two) = new("write", name="one"), new("write", name="two")
     agent_tokens, client_token = tmp_path / "tokens", tmp_path / "token"
     agent_tokens.write_text(f"{one.line()}\n{two.line()}\n")

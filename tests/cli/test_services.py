@@ -16,8 +16,8 @@ def test_service_lifecycle_from_register_to_deregister(agent, capsys):
         "ID     MEMBER  ADDRESS   STATUS   TAGS  OUTPUT\n"
         "web-1  solo    [::1]:80  passing  v1    fine\n"
     )
-    assert "try: the id 'web-1'" in failing(capsys, 1, "services", "maintenance", "web")
-    hint = "try: 'web' with the id 'web-1'"
+    assert "try: use the id 'web-1'" in failing(capsys, 1, "services", "maintenance", "web")
+    hint = "try: use 'web' with the id 'web-1'"
     assert hint in failing(capsys, 1, "services", "maintenance", "web-1")
     assert printed(capsys, "services", "maintenance", *instance, "--reason", "an update") == ""
     assert "critical  v1    maintenance an update" in printed(capsys, "services", "list", "web")
