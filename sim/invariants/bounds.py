@@ -286,6 +286,8 @@ def _service_sizes(peer: Peer, members: int) -> list[Size]:
 
 def excess(host: Host, peer: Peer, members: int) -> Iterator[str]:
     """Yield a description of every collection that exceeds its limit."""
+    if peer.phase == "left":
+        return  # the process exits without running its timers
     for label, size, limit in sizes(host, peer, members):
         if size > limit:
             yield f"{size} {label}, expected at most {limit}"

@@ -221,6 +221,8 @@ def _was_reaped(peer: Peer, claim: Claim, belief: Belief) -> bool:
     """
     floor = peer._membership._tombstones.of(claim._replace(key=belief.key))
     same_key = claim.key == belief.key
+    if not same_key and not belief.order[2].running:
+        return True  # another member has taken a name that became free
     return floor == belief.order[:2] and (not same_key or floor == _order(claim)[:2])
 
 

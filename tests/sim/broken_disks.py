@@ -24,7 +24,7 @@ def saves_keyring_as_plaintext(patch: Any) -> None:
 
 def leaves_legacy_file_unencrypted(patch: Any) -> None:
     """Leave plaintext from previous runs in the legacy file after a migration."""
-    patch.setattr(disk, "seal_former", lambda *_: None)
+    patch.setattr(disk, "encrypt_legacy_database", lambda *_: None)
 
 
 _AT_REST_TESTS = "tests/node/test_encryption_at_rest.py::"

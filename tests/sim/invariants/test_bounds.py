@@ -14,14 +14,15 @@ from coterie.sim.invariants import bounds
 
 DATA = frozenset(
     "_early _vector entries extra _noted log removals unsent unsaved _hashes changed hidden "
-    "_recovered pending _rest _to_prune _due _times _entries at ended _of _unsaved_batches "
+    "_recovered pending _rest _to_prune _due _times _entries at ended _by_key _unsaved_batches "
     "unlogged _all _ranges taken "
-    "_removals _taken internal _followers history _log noted _planned "
+    "_removals _taken internal _followers history _log noted _expiry_heap _deferred_keys _index_slot "
     "_not_before tombstones".split()
 )
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
+    "_queue_keys _owned_hosts retained _in_flight "
     "_buckets counts _counts _drops drops _misses _others _ring _waiting waiting kept effects "
     "_failed _table _links frames _young _latest _remembered _unanswered _places _queue "
     "_changed outcomes others work _work handlers requests".split()

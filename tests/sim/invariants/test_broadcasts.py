@@ -174,7 +174,7 @@ def test_invalid_broadcasts_are_rejected() -> None:
     with pytest.raises(SimError, match="paused"):
         sim["n1"].broadcast("t")
     sim["n1"].crash()
-    with pytest.raises(SimError, match="does not run"):
+    with pytest.raises(SimError, match="is not running"):
         sim["n1"].heard()
 
 
