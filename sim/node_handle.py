@@ -24,7 +24,7 @@ from coterie.gossip.sharding.coordinator import Found, Place
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import encode_claims
 from coterie.gossip.wire.query_filter import where
-from coterie.sim.driver import FIRST, Driver
+from coterie.sim.driver import Driver
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.environment.clocks import drift
 from coterie.sim.environment.disk import Health, Snapshot, check_record_count
@@ -414,11 +414,11 @@ class Handle(NamedValues):
 
         Returns:
             False if the secret is not valid, if it is the only secret, or if some running members
-            do not have the remaining secrets yet. For "first", also False while this node does not
-            know all the members that are configured with that secret.
+            do not have the remaining secrets yet. Also False while this node does not know all
+            members, because the new keyring would lock out the unknown members.
         """
         peer, key = self._speaking(), self._world.secret_of(secret)
-        if secret == FIRST and not self._keyring_covers_all():
+        if not self._keyring_covers_all():
             return False
         if {*peer.keys.ring.secrets} <= {key} or key not in peer.keys.ring.secrets:
             return False

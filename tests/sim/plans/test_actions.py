@@ -284,7 +284,7 @@ def test_step_without_effect_is_skipped() -> None:
         ("query", {"node": "n1", "topic": "t", "timeout": 1.0, "only": "n0"}, "list of nodes"),
         ("query", {"node": "n1", "topic": "t", "timeout": 1.0, "relays": 5}, "0 to 4"),
         ("set_tags", {"node": "n1", "tags": {"a": 1}}, "table of strings"),
-        ("set_tags", {"node": "n1", "tags": {"a": "x" * 100_000}}, "bytes in all"),
+        ("set_tags", {"node": "n1", "tags": {"a": "x" * 100_000}}, "bytes in total"),
         ("force_leave", {"node": "n1", "who": "n7"}, "no node 'n7'"),
         ("expel", {"node": "n1", "who": "n7", "secret": "s"}, "no node 'n7'"),
         ("add_secret", {"node": "n1", "secret": 7}, "must be a string"),
