@@ -20,7 +20,7 @@ from coterie.bench.sim import unwatched
 from coterie.crdt import store_format
 from coterie.gossip.coordination.services import Record
 from coterie.node import service_definitions as definitions
-from coterie.node.discovery.checks import FIRST_WITHIN
+from coterie.node.discovery.checks import MAX_FIRST_RUN_DELAY_SECONDS
 from coterie.node.discovery.registry import kept, states
 from coterie.sim import Simulation
 
@@ -60,9 +60,9 @@ def spread(profile: Profile | None = None) -> float:
             for number in range(EACH):
                 services.put(f"web-{number}", record(number, "critical"))
                 passes = partial(services.put, f"web-{number}", record(number, "passing"))
-                at = simulation.now + FIRST_WITHIN * random.random()
+                at = simulation.now + MAX_FIRST_RUN_DELAY_SECONDS * random.random()
                 simulation.at(at, ignoring(passes))
-        simulation.run(FIRST_WITHIN)
+        simulation.run(MAX_FIRST_RUN_DELAY_SECONDS)
         simulation.run_until(Simulation.converged, CONVERGENCE_TIMEOUT_SECONDS)
         taken = process_time() - began
     for services in registries:

@@ -111,22 +111,22 @@ class NullCheckers(Checkers):
 
     def __init__(self) -> None:
         super().__init__()
-        self.channel = NullWireChecker(0, self.report)
+        self.encryption = NullWireChecker(0, self.report)
 
-    def stepped(self, *_: object) -> None:
+    def on_step(self, *_: object) -> None:
         """Do nothing."""
 
-    def wrote(self, *_: object) -> None:
+    def on_write(self, *_: object) -> None:
         """Do nothing."""
 
 
 class NullWireChecker(Wire):
     """A checker that ignores all datagrams."""
 
-    def sent(self, *_: object, **__: object) -> None:
+    def on_send(self, *_: object, **__: object) -> None:
         """Do nothing."""
 
-    def received(self, *_: object) -> None:
+    def on_receive(self, *_: object) -> None:
         """Do nothing."""
 
 

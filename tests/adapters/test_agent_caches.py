@@ -126,7 +126,7 @@ def test_cache_raises_when_agent_is_unreachable(tmp_path):
     for call in (lambda: cache.get("a"), lambda: cache.set("a", 1), lambda: cache.inc("a")):
         with pytest.raises(AgentUnreachableError):
             call()
-    with pytest.raises(ValueError, match="is neither http://host:port"):
+    with pytest.raises(ValueError, match="expected http://host:port"):
         CoterieCache("a", agent=f"{tmp_path}/socket")
 
 
@@ -136,5 +136,8 @@ def test_cache_raises_when_agent_is_unreachable(tmp_path):
 )  # fmt: skip
 def test_malformed_cache_request_is_rejected(running, payload):
     data = payload if type(payload) is bytes else msgpack.packb(payload)
-    with Client(running.http) as client, pytest.raises(AgentProblemError, match="no question"):
+    with (
+        Client(running.http) as client,
+        pytest.raises(AgentProblemError, match="invalid cache request"),
+    ):
         client.exchange(data, "v1", "caches", "a")

@@ -52,7 +52,7 @@ def cache(request, make):
 def clock(node, monkeypatch):
     """Return a one-element list that holds the offset of the node's wall clock in seconds."""
     ahead, wall = [0.0], time.time_ns
-    peer = node._node._peer
+    peer = node._runtime.peer
     monkeypatch.setattr(
         peer.store.clock, "_now", lambda: wall() + round(ahead[0] * 10**9), raising=False
     )

@@ -121,10 +121,10 @@ def test_storage_increments_clears_and_resets_counts(storage):
 def test_sliding_window_weights_previous_window(node, monkeypatch):
     storage = storage_from_string(STORAGE)
     limiter, item = SlidingWindowCounterRateLimiter(storage), RateLimitItemPerHour(10)
-    counts, hour = node._node._peer.counts, 3600 * 10**9
+    counts, hour = node._runtime.peer.counts, 3600 * 10**9
     wall = time.time_ns() // hour * hour
     monkeypatch.setattr(counts, "_wall", lambda: wall)
-    monkeypatch.setattr(node._node._peer.store.clock, "_now", lambda: wall)
+    monkeypatch.setattr(node._runtime.peer.store.clock, "_now", lambda: wall)
     monkeypatch.setattr(time, "time", lambda: wall / 10**9)
     assert [limiter.hit(item) for _ in range(11)] == [True] * 10 + [False]
     # Advance to the middle of the next window, where half of the previous hits count.

@@ -146,7 +146,7 @@ async def test_restore_skips_pickles_from_another_cluster(node, marker, attack, 
                 [sys.executable, "-m", "coterie.node.command", *command], capture_stdout=True
             )
             assert b"8 values were left out" in done.stdout
-            assert b"; try: `Node.restore` in a program that trusts the file" in done.stdout
+            assert b"; try: call `Node.restore` in a program that trusts the file" in done.stdout
         for name in NAMES:
             await trio.to_thread.run_sync(until, lambda name=name: "text" in node.map(name))
         assert await trio.to_thread.run_sync(read_all, node) == len(NAMES)
