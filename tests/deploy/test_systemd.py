@@ -105,7 +105,7 @@ def test_missing_service_manager_is_harmless(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     Supervisor({"NOTIFY_SOCKET": str(tmp_path / "gone")}).ready()
-    assert "was not told READY=1" in caplog.text
+    assert "cannot send READY=1" in caplog.text
 
 
 @needs_systemd

@@ -168,7 +168,7 @@ class Soak:
         found: list[str] = []
         for agent in self.agents:
             # The test's own connections must not count as growth.
-            agent._hang_up()
+            agent._close_clients()
 
         def is_small() -> bool:
             now[:] = [figures(agent) for agent in self.agents[:VETERANS]]

@@ -105,4 +105,4 @@ class Member(threading.Thread):
         assert self._node is not None
         # Only simulated hosts have an inbox.
         host = SimpleNamespace(inbox=())
-        return list(excess(host, self._node._started(), members))  # type: ignore[arg-type]
+        return list(excess(host, self._node._runtime.started_peer(), members))  # type: ignore[arg-type]
