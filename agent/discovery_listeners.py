@@ -1,8 +1,8 @@
-"""Where an agent answers questions for services: DNS, and Consul's HTTP interface.
+"""Opens and supervises the agent's service discovery listeners: DNS and the Consul API.
 
-The sockets are opened before the node starts, so that an agent whose port is taken never joins the
-cluster. What answers at them is imported only then, and only if it is wanted. An error there is
-logged, and tried again: it never ends the node.
+The sockets are opened before the node starts, so an agent whose port is in use never joins the
+cluster. The servers are imported later, and only if enabled. A server that fails is logged and
+restarted; it never stops the node.
 """
 
 from __future__ import annotations
@@ -29,33 +29,33 @@ from coterie.node.node import Node
 
 log = logging.getLogger("coterie")
 
-DATACENTER = "dc1"
-"""What clients call the cluster, as Consul does, unless it has a name."""
+DEFAULT_DATACENTER = "dc1"
+"""The datacenter name of an unnamed cluster; Consul's default."""
 
-RETRY = 10.0
-"""Seconds after which an interface that has failed is started again."""
+RESTART_DELAY_SECONDS = 10.0
+"""Delay before a failed server is restarted."""
 
-FREE_PORTS = 20
-"""How many ports that are free for UDP are tried, until one is free for TCP too."""
+MAX_BIND_ATTEMPTS = 20
+"""Maximum number of ephemeral UDP ports to try in search of one that is also free for TCP."""
 
-READINESS_SECONDS = 0.25
-"""Seconds without a datagram after which is looked whether the agent is ready."""
+READINESS_POLL_SECONDS = 0.25
+"""Interval between readiness checks while no datagrams arrive."""
 
 Serve = Callable[[Node, trio.Event], Awaitable[None]]
-"""Answers for ever. The event is set once the node knows what the others know: until then, an
-answer would lack most services, and load balancers would drop them.
+"""Runs a server until cancelled. The event is set once the node has synchronized with the cluster.
+Earlier responses would omit most services, and load balancers would drop them.
 """
 
 
 class DnsSockets(NamedTuple):
-    """The two sockets for DNS, at one address."""
+    """The UDP and TCP sockets for DNS, bound to the same address."""
 
     datagrams: socket.socket
     listener: socket.socket
 
 
 class Interfaces(NamedTuple):
-    """The sockets of one agent for such questions."""
+    """The service discovery sockets of an agent."""
 
     config: Config
     dns: DnsSockets | None = None
@@ -70,76 +70,77 @@ class Interfaces(NamedTuple):
         return None if self.consul is None else Address(*self.consul.getsockname()[:2])
 
     async def serve(self, node: Node, certificates: Certificates | None = None) -> None:
-        """Answer until this is cancelled. With `certificates`, Consul's clients may speak TLS."""
+        """Run the enabled servers until cancelled. `certificates` enables TLS for Consul."""
         ready = trio.Event()
         async with trio.open_nursery() as nursery:
             if self.dns is not None:
                 log.info(
-                    "DNS is answered at %s",
+                    "serving DNS at %s",
                     self.dns_address,
                     extra=log_event("dns.listening", "address"),
                 )
-                nursery.start_soon(_keep_up, "DNS", self._import_dns, node, ready)
+                nursery.start_soon(_supervise, "DNS", self._import_dns, node, ready)
             if self.consul is not None:
                 if certificates is not None:
                     log.info(
-                        "Consul's clients are answered at https://%s",
+                        "serving Consul's API at https://%s",
                         self.consul_address,
                         extra=log_event("consul.listening", "address"),
                     )
                 else:
                     log.info(
-                        "Consul's clients are answered at http://%s",
+                        "serving Consul's API at http://%s",
                         self.consul_address,
                         extra=log_event("consul.listening", "address"),
                     )
                     if not is_loopback(self.consul.getsockname()[0]):
                         log.warning(
-                            "tokens and data of Consul's clients pass the network as they are",
+                            "Consul API tokens and data are sent over the network unencrypted",
                             extra=log_event("consul.unencrypted"),
                         )
                 load = partial(self._import_consul, certificates)
-                nursery.start_soon(_keep_up, "Consul's clients", load, node, ready)
+                nursery.start_soon(_supervise, "Consul's clients", load, node, ready)
             while inner.unheard(node):
-                await inner.news(node, READINESS_SECONDS)
+                await inner.news(node, READINESS_POLL_SECONDS)
             ready.set()
 
     def _import_dns(self) -> Serve:
         from coterie.agent.dns.server import serve
 
         assert self.dns is not None
-        return partial(serve, self.config.cluster or DATACENTER, *self.dns)
+        return partial(serve, self.config.cluster or DEFAULT_DATACENTER, *self.dns)
 
     def _import_consul(self, certificates: Certificates | None) -> Serve:
         from coterie.agent.consul.application import serve
 
         assert self.consul is not None
-        datacenter, tokens = self.config.cluster or DATACENTER, self.config.http_tokens
+        datacenter, tokens = self.config.cluster or DEFAULT_DATACENTER, self.config.http_tokens
         return partial(serve, datacenter, tokens, certificates, self.consul)
 
 
-async def _keep_up(what: str, load: Callable[[], Serve], node: Node, ready: trio.Event) -> None:
-    """Serve for ever, whatever goes wrong."""
-    alone = trio.CapacityLimiter(1)  # the threads that all share may wait for a name server
+async def _supervise(what: str, load: Callable[[], Serve], node: Node, ready: trio.Event) -> None:
+    """Load a server and run it, restarting it after any error until the node has left."""
+    # Use a separate limiter, because the shared worker threads may all be blocked on DNS lookups.
+    limiter = trio.CapacityLimiter(1)
     while True:
         try:
-            serve = await trio.to_thread.run_sync(load, limiter=alone)
+            serve = await trio.to_thread.run_sync(load, limiter=limiter)
             await serve(node, ready)
         except Exception:
             if node.phase == "left":
                 return
             log.exception(
-                "%s: no answers; trying again in %g s",
+                "failed to serve %s; retrying in %g s",
                 what,
-                RETRY,
+                RESTART_DELAY_SECONDS,
                 extra=log_event("discovery.failed", "what", "seconds"),
             )
-            await trio.sleep(RETRY)
+            await trio.sleep(RESTART_DELAY_SECONDS)
 
 
 @contextmanager
 def opened(config: Config) -> Iterator[Interfaces]:
-    """All sockets that a configuration names; `StartError` when one cannot be opened."""
+    """Open the configured discovery sockets. Raises `StartError` if any cannot be opened."""
     dns, consul = config.dns_address, config.consul_address
     with ExitStack() as stack:
         yield Interfaces(
@@ -151,20 +152,20 @@ def opened(config: Config) -> Iterator[Interfaces]:
 
 @contextmanager
 def _open_dns(address: Address) -> Iterator[DnsSockets]:
-    """Both sockets for DNS. The port 0 is any that is free for both."""
+    """Open the UDP and TCP sockets for DNS. Port 0 selects a port that is free for both."""
     if find_spec("dns") is None:
-        why, remedy = "the package dnspython is missing", "pip install 'coterie[dns]'"
-        raise StartError(f"cannot answer DNS on {address}", why=why, remedy=remedy)
-    for attempt in range(FREE_PORTS):
+        why, remedy = "dnspython is not installed", "pip install 'coterie[dns]'"
+        raise StartError(f"cannot serve DNS on {address}", why=why, remedy=remedy)
+    for attempt in range(MAX_BIND_ATTEMPTS):
         with ExitStack() as stack:
             try:
                 datagrams = stack.enter_context(bind(address))
-                there = Address(address.host, datagrams.getsockname()[1])
-                listener = stack.enter_context(listen(there, "dns"))
+                bound = Address(address.host, datagrams.getsockname()[1])
+                listener = stack.enter_context(listen(bound, "dns"))
             except StartError as error:
-                if address.port == 0 and attempt < FREE_PORTS - 1:
+                if address.port == 0 and attempt < MAX_BIND_ATTEMPTS - 1:
                     continue
-                what, remedy = f"cannot answer DNS on {address}", "another --dns address"
+                what, remedy = f"cannot serve DNS on {address}", "use another --dns address"
                 raise StartError(what, why=error.why, remedy=remedy) from None
             yield DnsSockets(datagrams, listener)
             return

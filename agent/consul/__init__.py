@@ -1,1 +1,1 @@
-"""Consul's HTTP interface, as far as a cluster without servers can promise it."""
+"""The subset of Consul's HTTP API that a cluster without consensus servers can support."""

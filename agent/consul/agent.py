@@ -1,4 +1,4 @@
-"""This agent and what is registered at it: `agent/`."""
+"""The `agent/` endpoints: the local agent and the services and checks registered with it."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ from typing import Any
 
 from coterie import __version__
 from coterie.agent.consul import serializers as rows
-from coterie.agent.consul.blocking_queries import Found, topic_of
-from coterie.agent.consul.catalog import selected
+from coterie.agent.consul.blocking_queries import Result, service_topic
+from coterie.agent.consul.catalog import apply_filter
 from coterie.agent.consul.endpoints import (
-    NO_MESH,
-    TRUTHS,
-    About,
-    ConsulQuestion,
+    GO_BOOLEANS,
+    MESH_UNSUPPORTED,
+    ConsulRequest,
     Endpoint,
     Endpoints,
-    Refused,
-    by_name,
-    squeezed_keys,
+    NameResolver,
+    RequestError,
+    name_from_path,
+    normalize_keys,
 )
 from coterie.crdt import OverLimit
 from coterie.node import service_definitions as definitions
 from coterie.node.discovery.instances import Instance
 from coterie.node.node import Node
 
-STATES = {"pass": "passing", "warn": "warning", "fail": "critical"}
-"""The states that a program reports, by the paths for that."""
+STATUS_BY_PATH = {"pass": "passing", "warn": "warning", "fail": "critical"}
+"""The check status that each reporting path sets."""
 
-HEALTH = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
-"""The states of services as what a load balancer reads."""
+HTTP_STATUS_BY_HEALTH = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
+"""The HTTP status that load balancers see for each health state, from best to worst."""
 
-ALL = ("",)
-"""What a check of the machine is about: no prefix of a token fits it."""
+HOST_WIDE = ("",)
+"""The name that host-level checks are authorized against. It matches no token prefix."""
 
-MESH = "kind connect proxy".split()
-"""What a registration has for a service mesh."""
+MESH_FIELDS = "kind connect proxy".split()
+"""Registration fields that configure a service mesh."""
 
 
 class LocalAgent:
@@ -48,17 +48,18 @@ class LocalAgent:
         self._datacenter = datacenter
 
     def endpoints(self) -> Endpoints:
-        """All of them. Older clients register and report with GET."""
-        service, check = self._of_service, self._of_check
-        writes: dict[str, tuple[Callable[[ConsulQuestion], None], About | None]] = {
-            "service/register": (self.register, self._of_registration),
+        """Return the route table. Writes accept any method because older clients use GET."""
+        service, check = self._service_names, self._check_owner_names
+        writes: dict[str, tuple[Callable[[ConsulRequest], None], NameResolver | None]] = {
+            "service/register": (self.register, self._registration_names),
             "service/deregister/": (self.deregister, service),
             "service/maintenance/": (self.service_maintenance, service),
-            "check/register": (self.register_check, self._of_new_check),
+            "check/register": (self.register_check, self._new_check_owner_names),
             "check/deregister/": (self.deregister_check, check),
             "check/update/": (self.update_check, check),
             **{
-                f"check/{path}/": (self._reporter(status), check) for path, status in STATES.items()
+                f"check/{path}/": (self._reporter(status), check)
+                for path, status in STATUS_BY_PATH.items()
             },
             "maintenance": (self.maintenance, None),
         }
@@ -67,52 +68,56 @@ class LocalAgent:
             "GET agent/host": Endpoint(self.host),
             "GET agent/members": Endpoint(self.members),
             "GET agent/services": Endpoint(self.services),
-            "GET agent/service/": Endpoint(self.service, self._topics, by_hash=True, about=service),
+            "GET agent/service/": Endpoint(
+                self.service, self._topics, by_hash=True, acl_names=service
+            ),
             "GET agent/checks": Endpoint(self.checks),
-            "GET agent/health/service/id/": Endpoint(self.health_by_id, about=service),
-            "GET agent/health/service/name/": Endpoint(self.health_by_name, about=by_name),
+            "GET agent/health/service/id/": Endpoint(self.health_by_id, acl_names=service),
+            "GET agent/health/service/name/": Endpoint(
+                self.health_by_name, acl_names=name_from_path
+            ),
             **{
                 f"* agent/{path}": Endpoint(
-                    partial(_carried_out, change), scope="write", about=about
+                    partial(_apply_write, change), scope="write", acl_names=acl_names
                 )
-                for path, (change, about) in writes.items()
+                for path, (change, acl_names) in writes.items()
             },
         }
 
-    # The services that questions are about, by name: see `Endpoint.about`.
+    # Resolvers for the service names that a request refers to; see `Endpoint.acl_names`.
 
-    def _named(self, service: object) -> tuple[str, ...]:
-        """The service with this id."""
+    def _names_for_id(self, service: object) -> tuple[str, ...]:
+        """Return the name of the local instance whose ID is `service`, if there is one."""
         return tuple(each.name for each in self._node.services.own() if each.id == service)
 
-    def _of_service(self, question: ConsulQuestion) -> tuple[str, ...]:
-        return self._named(question.name)
+    def _service_names(self, request: ConsulRequest) -> tuple[str, ...]:
+        return self._names_for_id(request.name)
 
-    def _topics(self, question: ConsulQuestion) -> tuple[str, ...]:
-        return (topic_of(self._one(question).name),)
+    def _topics(self, request: ConsulRequest) -> tuple[str, ...]:
+        return (service_topic(self._local_instance(request).name),)
 
-    def _of_check(self, question: ConsulQuestion) -> tuple[str, ...]:
-        if question.name in [check.id for check in self._node.services.own_machine_checks()]:
-            return ALL
+    def _check_owner_names(self, request: ConsulRequest) -> tuple[str, ...]:
+        if request.name in [check.id for check in self._node.services.own_machine_checks()]:
+            return HOST_WIDE
         own = self._node.services.own()
         return tuple(
-            each.name for each in own if question.name in [check.id for check in each.checks]
+            each.name for each in own if request.name in [check.id for check in each.checks]
         )
 
-    def _of_registration(self, question: ConsulQuestion) -> tuple[str, ...]:
-        """The service as it will be, and as it was."""
-        fields = question.fields()
+    def _registration_names(self, request: ConsulRequest) -> tuple[str, ...]:
+        """Return the new service name and the name of the instance that it replaces, if any."""
+        fields = request.fields()
         name = fields.get("name", fields.get("id", ""))
-        return (str(name), *self._named(fields.get("id") or name))
+        return (str(name), *self._names_for_id(fields.get("id") or name))
 
-    def _of_new_check(self, question: ConsulQuestion) -> tuple[str, ...]:
-        service = question.fields().get("serviceid")
-        return self._named(service) if service else ALL
+    def _new_check_owner_names(self, request: ConsulRequest) -> tuple[str, ...]:
+        service = request.fields().get("serviceid")
+        return self._names_for_id(service) if service else HOST_WIDE
 
-    # What there is.
+    # Read endpoints.
 
-    def self(self, _: ConsulQuestion) -> Found:
-        """Who this agent is."""
+    def self(self, _: ConsulRequest) -> Result:
+        """Return this agent's configuration and member record."""
         members = self._node.members()
         me = next(each for each in members if each.name == self._node.name)
         config = {
@@ -122,104 +127,115 @@ class LocalAgent:
             "Server": False,
             "Version": __version__,
         }
-        return Found(
+        return Result(
             {
                 "Config": config,
                 "Member": rows.member(me, self._datacenter),
                 "Meta": dict(me.tags),
-                # Texts, as `consul info` shows them.
+                # `consul info` expects the values to be strings.
                 "Stats": {"serf_lan": {"members": str(len(members))}},
             }
         )
 
-    def host(self, _: ConsulQuestion) -> Found:
+    def host(self, _: ConsulRequest) -> Result:
         host = {"hostname": platform.node(), "os": platform.system().lower()}
         host |= {"kernelVersion": platform.release(), "kernelArch": platform.machine()}
-        return Found({"Host": host, "CollectionTime": time.time_ns()})
+        return Result({"Host": host, "CollectionTime": time.time_ns()})
 
-    def members(self, _: ConsulQuestion) -> Found:
-        """All members, as Serf lists them."""
-        return Found([rows.member(each, self._datacenter) for each in self._node.members()])
+    def members(self, _: ConsulRequest) -> Result:
+        """List all members in Serf's format."""
+        return Result([rows.member(each, self._datacenter) for each in self._node.members()])
 
-    def services(self, question: ConsulQuestion) -> Found:
-        """The instances that were registered here, by their ids."""
+    def services(self, request: ConsulRequest) -> Result:
+        """Return the locally registered instances, keyed by ID."""
         found = [self._row(each) for each in self._node.services.own()]
-        return Found({row["ID"]: row for row in selected(found, question, rows.SERVICE)})
+        return Result({row["ID"]: row for row in apply_filter(found, request, rows.SERVICE)})
 
-    def service(self, question: ConsulQuestion) -> Found:
-        """One of them."""
-        return Found(self._row(self._one(question)))
+    def service(self, request: ConsulRequest) -> Result:
+        """Return a locally registered instance by ID."""
+        return Result(self._row(self._local_instance(request)))
 
-    def _one(self, question: ConsulQuestion) -> Instance:
-        with refusals("unknown service ID"):
-            return self._node.services.one(question.name)
+    def _local_instance(self, request: ConsulRequest) -> Instance:
+        with translate_registry_errors("unknown service ID"):
+            return self._node.services.one(request.name)
 
-    def checks(self, question: ConsulQuestion) -> Found:
-        """Their checks and those of the machine, by their ids."""
+    def checks(self, request: ConsulRequest) -> Result:
+        """Return the local host-level and service checks, keyed by ID."""
         found = rows.machine_checks(self._node.name, self._node.services.own_machine_checks())
         found += [each for own in self._node.services.own() for each in rows.service_checks(own)]
-        return Found({row["CheckID"]: row for row in selected(found, question, rows.CHECK)})
+        return Result({row["CheckID"]: row for row in apply_filter(found, request, rows.CHECK)})
 
-    def health_by_id(self, question: ConsulQuestion) -> Found:
-        """The state of an instance, also as the status of the answer."""
-        own = [each for each in self._node.services.own() if each.id == question.name]
-        return self._health(question, own, one=True)
+    def health_by_id(self, request: ConsulRequest) -> Result:
+        """Return the health of a local instance, which also determines the HTTP status."""
+        own = [each for each in self._node.services.own() if each.id == request.name]
+        return self._health(request, own, one=True)
 
-    def health_by_name(self, question: ConsulQuestion) -> Found:
-        """The worst state of the instances of a service that were registered here."""
-        own = [each for each in self._node.services.own() if each.name == question.name]
-        return self._health(question, own, one=False)
+    def health_by_name(self, request: ConsulRequest) -> Result:
+        """Return the health of a service's local instances. The worst sets the HTTP status."""
+        own = [each for each in self._node.services.own() if each.name == request.name]
+        return self._health(request, own, one=False)
 
-    def _health(self, question: ConsulQuestion, own: Sequence[Instance], *, one: bool) -> Found:
+    def _health(self, request: ConsulRequest, own: Sequence[Instance], *, one: bool) -> Result:
         found: list[rows.Row] = []
         for each in own:
             checks = rows.all_checks(each)
-            rests = any(check["Type"] == "maintenance" for check in checks)
-            status = "maintenance" if rests else rows.worst(checks)
+            in_maintenance = any(check["Type"] == "maintenance" for check in checks)
+            status = "maintenance" if in_maintenance else rows.worst(checks)
             service = self._row(each)
             found.append({"AggregatedStatus": status, "Service": service, "Checks": checks})
         if not found:
-            nothing = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-            return Found(nothing if one else [], 404)
-        state = max((each["AggregatedStatus"] for each in found), key=[*HEALTH].index)
-        if question.one("format") == "text":
-            return Found(state.encode(), HEALTH[state], kind="text/plain; charset=utf-8")
-        return Found(found[0] if one else found, HEALTH[state])
+            not_found = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
+            return Result(not_found if one else [], 404)
+        state = max(
+            (each["AggregatedStatus"] for each in found), key=[*HTTP_STATUS_BY_HEALTH].index
+        )
+        if request.param("format") == "text":
+            return Result(
+                state.encode(), HTTP_STATUS_BY_HEALTH[state], kind="text/plain; charset=utf-8"
+            )
+        return Result(found[0] if one else found, HTTP_STATUS_BY_HEALTH[state])
 
     def _row(self, instance: Instance) -> rows.Row:
         return rows.service(instance) | {"Datacenter": self._datacenter}
 
-    # What programs register.
+    # Write endpoints.
 
-    def register(self, question: ConsulQuestion) -> None:
-        """Offer a service. What is not known here is passed over: clients send the fields of many
-        releases of Consul. Checks that were added to it stay, unless the client says otherwise.
+    def register(self, request: ConsulRequest) -> None:
+        """Register a service instance.
+
+        Unknown fields are ignored, because clients target many different Consul releases. Checks
+        that were added separately are kept unless the client sets `replace-existing-checks`.
         """
-        fields = question.fields()
-        if any(fields.get(name) for name in MESH):
-            raise Refused(501, NO_MESH)
+        fields = request.fields()
+        if any(fields.get(name) for name in MESH_FIELDS):
+            raise RequestError(501, MESH_UNSUPPORTED)
         name = fields.get("name", fields.get("id", ""))
-        checks = [fields.get("check"), *_listed(fields.get("checks"))]
-        weights = squeezed_keys(fields.get("weights"), "Weights")
-        given = [_check(each, str(name)) for each in checks if each]
-        given = [self._with_free_id(each, fields.get("id") or name) for each in given]
-        described = definitions.service(
+        checks = [fields.get("check"), *_check_list(fields.get("checks"))]
+        weights = normalize_keys(fields.get("weights"), "Weights")
+        check_definitions = [_parse_check(each, str(name)) for each in checks if each]
+        check_definitions = [
+            self._drop_conflicting_id(each, fields.get("id") or name) for each in check_definitions
+        ]
+        definition = definitions.service(
             name,
             id=fields.get("id") or None,
             port=fields.get("port", 0),
             address=fields.get("address") or None,
-            tags=_filled(fields.get("tags", ())),
-            meta=_filled(fields.get("meta")),
+            tags=_normalize_empty(fields.get("tags", ())),
+            meta=_normalize_empty(fields.get("meta")),
             weight=weights.get("passing", 1),
-            check=given,
+            check=check_definitions,
         )
-        replaces = question.params.get("replace-existing-checks", ["false"])[0]
-        keep = replaces != "" and not TRUTHS.get(replaces)  # Consul refuses no other value here
-        self._node.services.offer(described, keep_checks=keep)
+        replaces = request.params.get("replace-existing-checks", ["false"])[0]
+        # Like Consul, treat an invalid boolean as false instead of rejecting the request.
+        keep = replaces != "" and not GO_BOOLEANS.get(replaces)
+        self._node.services.offer(definition, keep_checks=keep)
 
-    def _with_free_id(self, check: dict[str, Any], service: object) -> dict[str, Any]:
-        """A check without its id, where one of another service has it: many files have the ids of
-        examples. A program that reports by such an id is refused, since it would report the other.
+    def _drop_conflicting_id(self, check: dict[str, Any], service: object) -> dict[str, Any]:
+        """Return `check` without its ID if another service's check already uses that ID.
+
+        Many configuration files reuse IDs copied from examples. A TTL check keeps its ID, so that
+        the registration is rejected; otherwise its reports would update the other service's check.
         """
         if "ttl" in check or self._node.services.with_check(str(check.get("id"))) in (
             None,
@@ -228,82 +244,83 @@ class LocalAgent:
             return check
         return {name: value for name, value in check.items() if name != "id"}
 
-    def deregister(self, question: ConsulQuestion) -> None:
-        """No longer offer it."""
-        self._node.services.deregister(question.name)
+    def deregister(self, request: ConsulRequest) -> None:
+        """Deregister a service instance."""
+        self._node.services.deregister(request.name)
 
-    def service_maintenance(self, question: ConsulQuestion) -> None:
-        """Take an instance out, or back in."""
-        self._node.services.maintenance(question.name, _maintenance(question))
+    def service_maintenance(self, request: ConsulRequest) -> None:
+        """Enable or disable maintenance mode for an instance."""
+        self._node.services.maintenance(request.name, _maintenance_reason(request))
 
-    def maintenance(self, question: ConsulQuestion) -> None:
-        """Take out the machine with all instances that are registered here, or back in."""
-        self._node.services.maintenance(None, _maintenance(question))
+    def maintenance(self, request: ConsulRequest) -> None:
+        """Enable or disable maintenance mode for the host, which affects all local instances."""
+        self._node.services.maintenance(None, _maintenance_reason(request))
 
-    def register_check(self, question: ConsulQuestion) -> None:
-        """Add a check to a service, or to the machine. Its name will do as its id."""
-        fields = question.fields()
+    def register_check(self, request: ConsulRequest) -> None:
+        """Add a check to a service or to the host. The ID defaults to the check's name."""
+        fields = request.fields()
         service = fields.pop("serviceid", None) or None
         check = definitions.from_client(fields)
         if check.get("name"):
             check["id"] = check.get("id") or check["name"]
         elif service is not None:
-            check = _check(fields, service)
+            check = _parse_check(fields, service)
         elif not check.get("id"):
-            raise Refused(400, "Missing check name")
+            raise RequestError(400, "Missing check name")
         self._node.services.add_check(service, check)
 
-    def deregister_check(self, question: ConsulQuestion) -> None:
+    def deregister_check(self, request: ConsulRequest) -> None:
         """Remove a check."""
-        with refusals("Unknown check ID"):
-            self._node.services.remove_check(question.name)
+        with translate_registry_errors("Unknown check ID"):
+            self._node.services.remove_check(request.name)
 
-    def update_check(self, question: ConsulQuestion) -> None:
-        """Report the state of a check, with what it printed."""
-        fields = question.fields()
-        self._report(question, fields.get("status", ""), fields.get("output", ""))
+    def update_check(self, request: ConsulRequest) -> None:
+        """Set the status and output of a TTL check."""
+        fields = request.fields()
+        self._report(request, fields.get("status", ""), fields.get("output", ""))
 
-    def _reporter(self, status: str) -> Callable[[ConsulQuestion], None]:
-        return lambda question: self._report(question, status, question.one("note"))
+    def _reporter(self, status: str) -> Callable[[ConsulRequest], None]:
+        return lambda request: self._report(request, status, request.param("note"))
 
-    def _report(self, question: ConsulQuestion, status: str, output: str) -> None:
-        # Clients register again when they read one of these phrases, some this, and some that.
-        missing = f'CheckID "{question.name}" does not have associated TTL'
-        with refusals(f"Unknown check ID: {missing}"):
-            self._node.services.report(question.name, status, output)
-
-
-def _carried_out(change: Callable[[ConsulQuestion], None], question: ConsulQuestion) -> Found:
-    """The answer to a request for a change."""
-    with refusals("Unknown service ID"):
-        change(question)
-    return Found(b"")
+    def _report(self, request: ConsulRequest, status: str, output: str) -> None:
+        # Clients re-register on seeing one of these two phrases, and differ in which they expect.
+        missing = f'CheckID "{request.name}" does not have associated TTL'
+        with translate_registry_errors(f"Unknown check ID: {missing}"):
+            self._node.services.report(request.name, status, output)
 
 
-def _check(options: Any, service: str) -> dict[str, Any]:
-    """A check as the registry takes it."""
+def _apply_write(change: Callable[[ConsulRequest], None], request: ConsulRequest) -> Result:
+    """Run the write handler `change` and return an empty response."""
+    with translate_registry_errors("Unknown service ID"):
+        change(request)
+    return Result(b"")
+
+
+def _parse_check(options: Any, service: str) -> dict[str, Any]:
+    """Convert a Consul check definition to the registry's format."""
     if not isinstance(options, dict):
-        raise Refused(400, "Request decode failed: a check is no object")
+        raise RequestError(400, "Request decode failed: a check must be an object")
     return {"name": f"Service {service!r} check", **definitions.from_client(options)}
 
 
-def _listed(checks: Any) -> list[Any]:
-    """The checks of a registration."""
+def _check_list(checks: Any) -> list[Any]:
+    """Validate the `Checks` field of a registration and return it as a list."""
     if not isinstance(checks, list | None):
-        raise Refused(400, "Request decode failed: Checks is no list")
+        raise RequestError(400, "Request decode failed: Checks must be a list")
     return checks or []
 
 
-def _maintenance(question: ConsulQuestion) -> str | None:
-    """The reason for maintenance, or None for its end."""
-    if not question.one("enable"):
-        raise Refused(400, "Missing value for enable: ?enable=true or ?enable=false")
-    return question.one("reason") if question.truth("enable") else None
+def _maintenance_reason(request: ConsulRequest) -> str | None:
+    """Return the maintenance reason, or None if the request disables maintenance."""
+    if not request.param("enable"):
+        raise RequestError(400, "Missing value for enable: ?enable=true or ?enable=false")
+    return request.param("reason") if request.boolean("enable") else None
 
 
-def _filled(values: Any) -> Any:
-    """Tags without empty ones, since in Go an empty text splits into one of these; or meta, where
-    nothing is an empty text.
+def _normalize_empty(values: Any) -> Any:
+    """Drop empty tags from a list, or replace null metadata values with "" in a dict.
+
+    Go clients send empty tags because splitting an empty string yields one empty element.
     """
     if isinstance(values, list):
         return [value for value in values if value not in (None, "")]
@@ -313,13 +330,13 @@ def _filled(values: Any) -> Any:
 
 
 @contextmanager
-def refusals(unknown: str = "") -> Iterator[None]:
-    """Turn errors of the registry into refusals; they are raised before anything has changed."""
+def translate_registry_errors(unknown: str = "") -> Iterator[None]:
+    """Convert registry errors, which are raised before any state changes, to `RequestError`."""
     try:
         yield
     except KeyError as error:
-        raise Refused(404, f"{unknown}: {error}") from None
+        raise RequestError(404, f"{unknown}: {error}") from None
     except OverLimit as error:
-        raise Refused(429, str(error)) from None
+        raise RequestError(429, str(error)) from None
     except (TypeError, ValueError, PermissionError) as error:
-        raise Refused(400, f"Invalid request: {error}") from None
+        raise RequestError(400, f"Invalid request: {error}") from None

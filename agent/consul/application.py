@@ -1,4 +1,4 @@
-"""From a request to its answer: who asks, which endpoint it is for, and whether it waits."""
+"""The ASGI application for the Consul API: authorization, dispatch and blocking queries."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from coterie.agent.access.tokens import Token, TokenFile
 from coterie.agent.consul.agent import LocalAgent
 from coterie.agent.consul.blocking_queries import (
     JSON,
-    AnswerCache,
-    Changes,
-    ClientGone,
-    Found,
-    body_of,
-    digest_of,
-    topic_of,
+    ChangeTracker,
+    ClientDisconnectedError,
+    ResponseCache,
+    Result,
+    encode_body,
+    result_digest,
+    service_topic,
 )
 from coterie.agent.consul.catalog import Catalog
 from coterie.agent.consul.endpoints import (
-    ConsulQuestion,
+    ConsulRequest,
     Endpoint,
-    Refused,
     Request,
+    RequestError,
     Response,
     Routes,
 )
@@ -53,41 +53,48 @@ from coterie.node.subscriptions import Lagged
 
 log = logging.getLogger("coterie.consul")
 
-WAIT = 300.0
-"""Seconds that a client waits for another answer, unless it says otherwise, as in Consul."""
+DEFAULT_WAIT_SECONDS = 300.0
+"""Default duration of a blocking query, as in Consul."""
 
-WAIT_MAX = 600.0
-"""The most of them, likewise."""
+MAX_WAIT_SECONDS = 600.0
+"""Maximum duration of a blocking query, as in Consul."""
 
-UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
-"""The units of these times, in seconds."""
+SECONDS_PER_UNIT = {
+    "ns": 1e-9,
+    "us": 1e-6,
+    "µs": 1e-6,
+    "ms": 1e-3,
+    "s": 1.0,
+    "m": 60.0,
+    "h": 3600.0,
+}
+"""The units of Go duration strings."""
 
-BEGINS = 5.0
-"""Seconds for which a client waits for an agent that has just started."""
+READY_TIMEOUT_SECONDS = 5.0
+"""Maximum time that a request waits for a newly started agent to become ready."""
 
-NOT_ASKED = ("index", "wait", "token", "pretty", "stale", "consistent", "cached")
-"""Parameters that do not change what is answered."""
+NON_KEY_PARAMS = ("index", "wait", "token", "pretty", "stale", "consistent", "cached")
+"""Query parameters that do not affect the result and are left out of the cache key."""
 
 
-HTTPS = "this agent speaks HTTPS here: https://, or CONSUL_HTTP_SSL=true"
-"""What clients are told that have to speak TLS."""
+HTTPS_REQUIRED = "this agent speaks HTTPS on this port; use https:// or set CONSUL_HTTP_SSL=true"
+"""The error for a plaintext request from a client that must use TLS."""
 
-BODY_MAX = 1024 * 1024
-"""The most bytes of a body. Values have at most half of that."""
+MAX_REQUEST_BYTES = 1024 * 1024
+"""Maximum size of a request body. KV values are limited to half of this."""
 
-ANSWER_SECONDS = 30.0
-"""Seconds within which a client has to take an answer that the system does not take at once."""
+SEND_TIMEOUT_SECONDS = 30.0
+"""Maximum time for a client to read a large response."""
 
-SMALL_BYTES = 16 * 1024
-"""Bytes of an answer that it takes."""
+SMALL_RESPONSE_BYTES = 16 * 1024
+"""Smaller responses fit in the socket's send buffer and need no send timeout."""
 
-CONNECTIONS = 10_000
-"""The connections that the server asks the system to allow. A scraper holds one for each
-service."""
+TARGET_CONNECTIONS = 10_000
+"""Number of extra file descriptors to request. A scraper holds one connection per service."""
 
-BACKLOG = 4096
-"""Connections that the system holds until they are accepted. After a change, a scraper opens one
-for each service at once, and what does not fit comes again a second later.
+LISTEN_BACKLOG = 4096
+"""Length of the accept queue. After a change, a scraper opens a connection for every service
+simultaneously, and connections that overflow the queue are only retried a second later.
 """
 
 
@@ -99,13 +106,15 @@ async def serve(
     node: Node,
     ready: trio.Event,
 ) -> None:
-    """Answer for ever; `tokens` is the file of those that clients need. With `certificates`, they
-    speak TLS; programs of this machine need not, unless clients need a certificate.
+    """Serve the Consul API on `listener` until cancelled.
+
+    `tokens` is the path of the token file, if tokens are required. With `certificates`, clients
+    must use TLS. Loopback clients are exempt unless client certificates are required.
     """
     known = None if tokens is None else TokenFile(tokens)
     app = Application(node, datacenter, known, ready, certificates)
-    server = Server(allow_connections(), IDLE_SECONDS, is_consul=True)
-    listener.listen(BACKLOG)
+    server = Server(raise_fd_limit(), IDLE_SECONDS, is_consul=True)
+    listener.listen(LISTEN_BACKLOG)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(app.run)
         nursery.start_soon(server.close_idle)
@@ -113,13 +122,14 @@ async def serve(
 
 
 @cache
-def allow_connections() -> int:
-    """Ask the system for descriptors, since the usual 1,024 are too few; return how many
-    connections there may be. The rest of the process keeps as many as it had, or half of them where
-    there are no more.
+def raise_fd_limit() -> int:
+    """Raise the open-file limit, typically 1,024, and return the connection limit.
+
+    The rest of the process keeps its previous allowance of descriptors, or half of it if the limit
+    cannot be raised.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = soft + CONNECTIONS
+    wanted = soft + TARGET_CONNECTIONS
     if hard != resource.RLIM_INFINITY:
         wanted = min(wanted, hard)
     if wanted > soft:
@@ -128,7 +138,7 @@ def allow_connections() -> int:
 
 
 class Application:
-    """Answers the requests to one agent."""
+    """Serves the Consul API for one agent."""
 
     def __init__(
         self,
@@ -138,14 +148,14 @@ class Application:
         ready: trio.Event,
         certificates: Certificates | None = None,
     ) -> None:
-        """What all members share is answered once `ready` is set."""
+        """Create the application. Reads of cluster-wide state wait until `ready` is set."""
         self._node = node
         self._ready = ready
         self._datacenter = datacenter
         self._tokens = tokens
         self._certificates = certificates
-        self._changes = Changes()
-        self._answers = AnswerCache(self._changes, lambda: inner.peer(node).services.is_stale)
+        self._changes = ChangeTracker()
+        self._cache = ResponseCache(self._changes, lambda: inner.peer(node).services.is_stale)
         self._keys = Keys(node, self._changes)
         self._events = Events(node, self._changes)
         self._routes = Routes(
@@ -156,260 +166,292 @@ class Application:
         )
 
     async def run(self) -> None:
-        """Note what changes, and wake those that wait for it."""
-        unfollow = self._node.services.follow(self._service_changed)
+        """Track changes and wake blocking queries until cancelled."""
+        unfollow = self._node.services.follow(self._on_service_changed)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._changes.wake)
+                nursery.start_soon(self._changes.run_wakeups)
                 nursery.start_soon(self._follow_members)
                 nursery.start_soon(self._keys.follow)
                 nursery.start_soon(self._events.follow)
         finally:
             unfollow()
 
-    def _service_changed(self, name: str) -> None:
+    def _on_service_changed(self, name: str) -> None:
         if name:
-            self._changes.note(topic_of(name))
-        self._changes.note("services")
+            self._changes.record(service_topic(name))
+        self._changes.record("services")
 
     async def _follow_members(self) -> None:
-        """Services change with the state of their member, which the registry tells, and with its
-        tags, which it does not.
+        """Record membership changes.
+
+        Service rows depend on their member's state and tags. The registry reports state changes but
+        not tag changes, so a member update invalidates every topic.
         """
         async for event in self._node.events():
             if isinstance(event, MemberUpdated | Lagged):
-                self._changes.note_all()
+                self._changes.record_all()
             else:
-                self._changes.note("members")
+                self._changes.record("members")
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request, and nothing when its client has gone."""
+        """Handle an ASGI request. No response is sent if the client disconnects while blocked."""
         headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
-        body: bytes | Problem = too_large(BODY_MAX)
-        if int(headers.get("content-length", 0)) <= BODY_MAX:
-            body = await whole_body(scope, receive, BODY_MAX)
+        body: bytes | Problem = too_large(MAX_REQUEST_BYTES)
+        if int(headers.get("content-length", 0)) <= MAX_REQUEST_BYTES:
+            body = await whole_body(scope, receive, MAX_REQUEST_BYTES)
         if isinstance(body, Problem):
-            response = _plain(body.status, body.detail)
-        elif scope["scheme"] == "http" and not self._may_speak_plainly(scope["client"]):
-            response = _plain(400, HTTPS)
+            response = _text_response(body.status, body.detail)
+        elif scope["scheme"] == "http" and not self._allows_plaintext(scope["client"]):
+            response = _text_response(400, HTTPS_REQUIRED)
         else:
             target = b"?".join(filter(None, (scope["raw_path"], scope["query_string"])))
             request = Request(
                 scope["method"], target.decode("latin-1"), headers, body, receive, scope["scheme"]
             )
-            del scope, headers, body, target  # thousands of clients may wait here
+            # Free these early, because thousands of requests may be blocked below.
+            del scope, headers, body, target
             try:
-                response = await self.answer(request)
-            except ClientGone:
+                response = await self.handle(request)
+            except ClientDisconnectedError:
                 return
         length = str(len(response.body))
-        told = {"Content-Type": response.kind, "Content-Length": length, **response.headers}
-        start = [(name.encode(), text.encode()) for name, text in told.items()]
+        response_headers = {
+            "Content-Type": response.kind,
+            "Content-Length": length,
+            **response.headers,
+        }
+        start = [(name.encode(), text.encode()) for name, text in response_headers.items()]
         await send({"type": "http.response.start", "status": response.status, "headers": start})
         sending = send({"type": "http.response.body", "body": response.body})
-        if len(response.body) < SMALL_BYTES:
+        if len(response.body) < SMALL_RESPONSE_BYTES:
             await sending
             return
-        with trio.move_on_after(ANSWER_SECONDS):
+        with trio.move_on_after(SEND_TIMEOUT_SECONDS):
             await sending
 
-    def _may_speak_plainly(self, client: tuple[str, int] | None) -> bool:
-        """Whether a client need not speak TLS."""
+    def _allows_plaintext(self, client: tuple[str, int] | None) -> bool:
+        """Return whether `client` may connect without TLS."""
         if self._certificates is None:
             return True
         return not self._certificates.for_clients and client is not None and is_loopback(client[0])
 
-    async def answer(self, request: Request) -> Response:
-        """The answer to a request. Errors are plain text, as clients expect."""
+    async def handle(self, request: Request) -> Response:
+        """Return the response to `request`. Errors are plain text, as Consul clients expect."""
         try:
-            return await self._answer(request)
-        except ClientGone:
+            return await self._dispatch(request)
+        except ClientDisconnectedError:
             raise
-        except Refused as refused:
-            return _plain(refused.status, str(refused), {**_headers(), **refused.headers})
-        except NodeError as error:  # it leaves
-            status, why = 500, str(error)
+        except RequestError as rejection:
+            return _text_response(
+                rejection.status, str(rejection), {**_headers(), **rejection.headers}
+            )
+        except NodeError as error:
+            # The node is leaving the cluster.
+            status, reason = 500, str(error)
         except Exception:
             log.exception(
-                "%s %s was not answered",
+                "failed to handle %s %s",
                 request.method,
                 request.target[:200],
                 extra=log_event("consul.request_failed", "method", "target"),
             )
-            status, why = 500, "an error in the agent, which its log has"
-        return _plain(status, why, _headers())
+            status, reason = 500, "internal error; see the agent's log"
+        return _text_response(status, reason, _headers())
 
-    async def _answer(self, request: Request) -> Response:
+    async def _dispatch(self, request: Request) -> Response:
         path, params = _split(request.target)
         method = "GET" if request.method == "HEAD" else request.method
         endpoint, name = self._routes.find(method, path)
         reads, anywhere = endpoint.scope == "read", self._tokens is not None
-        if why := refusal(request.headers, request.scheme, anywhere=anywhere, writes=not reads):
-            raise Refused(403, why)
-        question = ConsulQuestion(method, name, params, request.body)
-        token = self._token(request.headers, endpoint, question)
-        self._check_place(question)
+        if reason := refusal(request.headers, request.scheme, anywhere=anywhere, writes=not reads):
+            raise RequestError(403, reason)
+        parsed = ConsulRequest(method, name, params, request.body)
+        token = self._authorize(request.headers, endpoint, parsed)
+        self._check_query_options(parsed)
         if endpoint.by_hash:
-            return await self._other_content(request, endpoint, question, token)
+            return await self._query_by_hash(request, endpoint, parsed, token)
         if endpoint.topics is not None:
             if not self._ready.is_set():
-                await self._begin()
-            return await self._other_answer(request, endpoint, question, token)
+                await self._wait_until_ready()
+            return await self._query_by_index(request, endpoint, parsed, token)
         if reads or self._node.config.audit is None:
-            found = await _found(endpoint, question)
+            found = await _call_handler(endpoint, parsed)
         else:
-            do = f"{method.lower()} {path.removeprefix('/v1/').removesuffix(name).strip('/')}"
-            found = await self._noted(do, endpoint, question, token)
-        body = _pretty(body_of(found), found.kind, question)
+            action = f"{method.lower()} {path.removeprefix('/v1/').removesuffix(name).strip('/')}"
+            found = await self._call_audited(action, endpoint, parsed, token)
+        body = _pretty(encode_body(found), found.kind, parsed)
         return Response(found.status, body, found.kind, _headers())
 
-    async def _noted(
-        self, do: str, endpoint: Endpoint, question: ConsulQuestion, token: Token | None
-    ) -> Found:
-        """The answer to a request for a change, once the audit log has that."""
+    async def _call_audited(
+        self, action: str, endpoint: Endpoint, parsed: ConsulRequest, token: Token | None
+    ) -> Result:
+        """Run a write handler and record the outcome in the audit log before returning."""
         from coterie.agent.auditing.log import audit_at
 
         assert self._node.config.audit is not None
         audit, result = audit_at(self._node.config.audit), "no answer"
         who = "local" if token is None else f"token {token.name}"
-        about = endpoint.about(question) if endpoint.about else ()
-        names = [name for name in (each or question.name for each in about) if name]
-        key = None if question.name in ("", *names) else question.name
+        acl_names = endpoint.acl_names(parsed) if endpoint.acl_names else ()
+        names = [name for name in (each or parsed.name for each in acl_names) if name]
+        key = None if parsed.name in ("", *names) else parsed.name
         try:
-            found = await _found(endpoint, question)
+            found = await _call_handler(endpoint, parsed)
             result = str(found.status)
-        except Refused as refused:
-            result = str(refused.status)
+        except RequestError as rejection:
+            result = str(rejection.status)
             raise
         finally:
             for name in names or (None,):
-                await audit.record(who, "consul", do, "", name, key, result=result)
+                await audit.record(who, "consul", action, "", name, key, result=result)
         return found
 
-    async def _begin(self) -> None:
-        """Return once this member knows what the others know. Clients keep what they have while
-        there is no leader.
+    async def _wait_until_ready(self) -> None:
+        """Wait until this member has synchronized with the cluster.
+
+        On timeout, report "No cluster leader", which makes clients keep their previous results.
         """
-        with trio.move_on_after(BEGINS):
+        with trio.move_on_after(READY_TIMEOUT_SECONDS):
             await self._ready.wait()
         if not self._ready.is_set():
-            raise Refused(500, f"No cluster leader: {self._node.readiness.reason}")
+            raise RequestError(500, f"No cluster leader: {self._node.readiness.reason}")
 
-    async def _other_answer(
-        self, request: Request, endpoint: Endpoint, question: ConsulQuestion, token: Token | None
+    async def _query_by_index(
+        self, request: Request, endpoint: Endpoint, parsed: ConsulRequest, token: Token | None
     ) -> Response:
-        """The answer, once its index is not that which the client has; or when its time is up."""
+        """Respond once the index differs from the client's, or the wait time expires."""
         assert endpoint.topics is not None
-        topics, index = endpoint.topics(question), _index(question)
-        asked = {key: value for key, value in question.params.items() if key not in NOT_ASKED}
-        key = f"{request.target.partition('?')[0]} {sorted(asked.items()) if asked else ''}"
-        waits = _wait(question)
-        deadline = trio.current_time() + waits if index else 0.0
+        topics, index = endpoint.topics(parsed), _parse_index(parsed)
+        key_params = {
+            key: value for key, value in parsed.params.items() if key not in NON_KEY_PARAMS
+        }
+        key = (
+            f"{request.target.partition('?')[0]} {sorted(key_params.items()) if key_params else ''}"
+        )
+        wait_seconds = _parse_wait(parsed)
+        deadline = trio.current_time() + wait_seconds if index else 0.0
         while True:
-            kept = await self._answers.get(key, topics, lambda: _found(endpoint, question))
-            if kept.index != index or trio.current_time() >= deadline:
-                body = _pretty(kept.body, kept.kind, question)
-                return Response(kept.status, body, kept.kind, _headers(kept.index))
-            await self._changes.wait(topics, kept.number, deadline, request.until_gone)
-            if kept.rests_until > trio.current_time():
-                await trio.sleep_until(min(kept.rests_until, deadline))
-            if token is not None:  # it may have ended, or another service be meant now
-                self._token(request.headers, endpoint, question)
+            cached = await self._cache.get(key, topics, lambda: _call_handler(endpoint, parsed))
+            if cached.index != index or trio.current_time() >= deadline:
+                body = _pretty(cached.body, cached.kind, parsed)
+                return Response(cached.status, body, cached.kind, _headers(cached.index))
+            await self._changes.wait(topics, cached.version, deadline, request.wait_disconnected)
+            if cached.throttled_until > trio.current_time():
+                await trio.sleep_until(min(cached.throttled_until, deadline))
+            # Authorize again: the token may have been revoked, or the name may now resolve to a
+            # different service.
+            if token is not None:
+                self._authorize(request.headers, endpoint, parsed)
 
-    async def _other_content(
-        self, request: Request, endpoint: Endpoint, question: ConsulQuestion, token: Token | None
+    async def _query_by_hash(
+        self, request: Request, endpoint: Endpoint, parsed: ConsulRequest, token: Token | None
     ) -> Response:
-        """The same where clients send a hash: this agent always knows what it alone has."""
+        """Respond once the content hash differs from the client's, or the wait time expires.
+
+        These endpoints read only local state, so they do not wait for the agent to be ready.
+        """
         assert endpoint.topics is not None
-        known, deadline = question.one("hash"), trio.current_time() + _wait(question)
+        known, deadline = parsed.param("hash"), trio.current_time() + _parse_wait(parsed)
         while True:
-            topics = endpoint.topics(question)
-            number = self._changes.number(topics)
-            found = await _found(endpoint, question)
-            content = digest_of(found).hex()
+            topics = endpoint.topics(parsed)
+            version = self._changes.version(topics)
+            found = await _call_handler(endpoint, parsed)
+            content = result_digest(found).hex()
             if content != known or trio.current_time() >= deadline:
                 found.value["ContentHash"] = content
-                body = _pretty(body_of(found), found.kind, question)
+                body = _pretty(encode_body(found), found.kind, parsed)
                 headers = {"X-Consul-ContentHash": content, **_headers()}
                 return Response(found.status, body, found.kind, headers)
-            await self._changes.wait(topics, number, deadline, request.until_gone)
+            await self._changes.wait(topics, version, deadline, request.wait_disconnected)
             if token is not None:
-                self._token(request.headers, endpoint, question)
+                self._authorize(request.headers, endpoint, parsed)
 
-    def _token(
-        self, headers: Mapping[str, str], endpoint: Endpoint, question: ConsulQuestion
+    def _authorize(
+        self, headers: Mapping[str, str], endpoint: Endpoint, parsed: ConsulRequest
     ) -> Token | None:
-        """The token of a client, which has to allow what is asked; None where none is needed."""
+        """Return the client's token, or None if the agent does not require tokens.
+
+        Raises `RequestError` if the token is missing, unknown or does not permit the request.
+        """
         if self._tokens is None:
             return None
         kind, _, text = headers.get("authorization", "").partition(" ")
         bearer = text.strip() if kind.lower() == "bearer" else ""
-        token = self._tokens.find(headers.get("x-consul-token") or bearer or question.one("token"))
+        token = self._tokens.find(headers.get("x-consul-token") or bearer or parsed.param("token"))
         if token is None:
-            raise Refused(403, "Permission denied: this agent asks for a token that it knows")
-        about = endpoint.about or (lambda _: ("",))
-        if why := token.refusal(endpoint.scope, lambda: about(question)):
-            raise Refused(403, f"Permission denied: {why}")
+            raise RequestError(403, "Permission denied: the token is missing or unknown")
+        acl_names = endpoint.acl_names or (lambda _: ("",))
+        if reason := token.refusal(endpoint.scope, lambda: acl_names(parsed)):
+            raise RequestError(403, f"Permission denied: {reason}")
         return token
 
-    def _check_place(self, question: ConsulQuestion) -> None:
-        """There is one datacenter, and all reads are of local memory."""
-        if question.one("dc").lower() not in ("", self._datacenter.lower()):
-            raise Refused(500, f"No path to datacenter: this one is {self._datacenter!r}")
-        if question.has("stale") and question.has("consistent"):
-            raise Refused(400, "Cannot specify ?stale with ?consistent, conflicting semantics.")
+    def _check_query_options(self, parsed: ConsulRequest) -> None:
+        """Reject requests for another datacenter or with conflicting consistency modes.
+
+        The consistency mode has no other effect, because all reads are served from local memory.
+        """
+        if parsed.param("dc").lower() not in ("", self._datacenter.lower()):
+            raise RequestError(500, f"No path to datacenter: this agent is in {self._datacenter!r}")
+        if parsed.has("stale") and parsed.has("consistent"):
+            raise RequestError(
+                400, "Cannot specify ?stale with ?consistent, conflicting semantics."
+            )
 
 
-async def _found(endpoint: Endpoint, question: ConsulQuestion) -> Found:
-    found = endpoint.answer(question)
+async def _call_handler(endpoint: Endpoint, parsed: ConsulRequest) -> Result:
+    found = endpoint.handler(parsed)
     return await found if isinstance(found, Awaitable) else found
 
 
 @lru_cache(maxsize=1024)
 def _split(target: str) -> tuple[str, Mapping[str, list[str]]]:
-    """The path and the parameters of a request."""
+    """Split a request target into its decoded path and query parameters."""
     path, _, query = target.partition("?")
-    if not path.startswith("/"):  # a whole URL, as for a proxy
+    # Accept an absolute URL, as sent to a proxy.
+    if not path.startswith("/"):
         path = f"/{path.partition('://')[2].partition('/')[2]}"
-    path = re.sub("//+", "/", path)  # many put a path behind one that ends with a slash
+    # Many clients append the path to a base URL that already ends with a slash.
+    path = re.sub("//+", "/", path)
     try:
         return unquote(path, errors="strict"), parse_qs(
             query, keep_blank_values=True, errors="strict", max_num_fields=100
         )
     except ValueError as error:
-        raise Refused(400, f"the URL cannot be read: {error}") from None
+        raise RequestError(400, f"invalid URL: {error}") from None
 
 
-def _index(question: ConsulQuestion) -> int:
-    text = question.one("index") or "0"
+def _parse_index(parsed: ConsulRequest) -> int:
+    text = parsed.param("index") or "0"
     if not re.fullmatch("[0-9]{1,20}", text):
-        raise Refused(400, f"Invalid index: {text!r}")
+        raise RequestError(400, f"Invalid index: {text!r}")
     return int(text)
 
 
-def _wait(question: ConsulQuestion) -> float:
-    """Seconds that a client waits: lengths of time as Go writes them, like ``1m30s``."""
-    text = question.one("wait") or "0"
-    parts = re.findall(f"([0-9]+[.]?[0-9]*|[.][0-9]+)({'|'.join(UNITS)})", text)
+def _parse_wait(parsed: ConsulRequest) -> float:
+    """Parse the `wait` parameter, a Go duration such as ``1m30s``, into seconds."""
+    text = parsed.param("wait") or "0"
+    parts = re.findall(f"([0-9]+[.]?[0-9]*|[.][0-9]+)({'|'.join(SECONDS_PER_UNIT)})", text)
     if text != "0" and "".join(number + unit for number, unit in parts) != text:
-        what = f"{text[:200]!r} is no length of time like 30s or 1m30s"
-        raise Refused(400, f"Invalid wait time: {what}")
-    waits = sum(float(number) * UNITS[unit] for number, unit in parts)
-    return min(waits, WAIT_MAX) or WAIT
+        what = f"expected a duration such as 30s or 1m30s, got {text[:200]!r}"
+        raise RequestError(400, f"Invalid wait time: {what}")
+    wait_seconds = sum(float(number) * SECONDS_PER_UNIT[unit] for number, unit in parts)
+    return min(wait_seconds, MAX_WAIT_SECONDS) or DEFAULT_WAIT_SECONDS
 
 
-def _pretty(body: bytes, kind: str, question: ConsulQuestion) -> bytes:
-    """The body, with `?pretty` in many lines."""
-    if "pretty" not in question.params or kind != JSON or not body:
+def _pretty(body: bytes, kind: str, parsed: ConsulRequest) -> bytes:
+    """Return `body`, indented if it is JSON and the request has `?pretty`."""
+    if "pretty" not in parsed.params or kind != JSON or not body:
         return body
     return json.dumps(json.loads(body), indent=4).encode() + b"\n"
 
 
-def _plain(status: int, why: str, headers: Mapping[str, str] = MappingProxyType({})) -> Response:
-    return Response(status, why.encode(errors="replace"), "text/plain; charset=utf-8", headers)
+def _text_response(
+    status: int, reason: str, headers: Mapping[str, str] = MappingProxyType({})
+) -> Response:
+    return Response(status, reason.encode(errors="replace"), "text/plain; charset=utf-8", headers)
 
 
 def _headers(index: int = 0) -> dict[str, str]:
-    """What clients look for. There is always a leader for them, since every member can answer."""
+    """Return Consul's standard headers. Any member can serve reads, so a leader is always known."""
     headers = {"X-Consul-KnownLeader": "true", "X-Consul-LastContact": "0"}
     return {"X-Consul-Index": str(index), **headers} if index else headers

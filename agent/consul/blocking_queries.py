@@ -1,12 +1,12 @@
-"""Answers to questions that clients ask again and again, each with its index.
+"""Blocking queries: change tracking, and a cache of responses with their indexes.
 
-A client that has an answer sends its index, and waits until there is another answer. By Consul's
-rule it waits while its index is as great as the present one. Here it waits while both are equal: an
-index belongs to one agent, so a client may come with a greater one, from another agent or from
-before a restart.
+A client sends the index of the last response it received, and the request blocks until the response
+changes. Consul blocks while the client's index is greater than or equal to the current index. This
+agent blocks only while the two are equal: indexes are local to an agent, so a client may present a
+higher index from another agent or from before a restart.
 
-The index changes exactly when the answer does. What checks have printed does not count, since that
-may differ with every run.
+The index changes if and only if the response changes. Check output is excluded from the comparison
+because it may differ on every run.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ import trio
 
 JSON = "application/json"
 
-KEPT_BYTES = 16 * 1024 * 1024
-"""The most bytes of answers that are kept."""
+MAX_CACHE_BYTES = 16 * 1024 * 1024
+"""Maximum total size of the cached responses."""
 
-ENTRY_BYTES = 1024
-"""What an answer takes beside its body, about."""
+ENTRY_OVERHEAD_BYTES = 1024
+"""Approximate memory used by a cache entry in addition to its key and body."""
 
 
-class Printed:
-    """What a check has printed, within an answer."""
+class CheckOutput:
+    """Wraps a check's output so that it is included in the body but not in the digest."""
 
     __slots__ = ("text",)
 
@@ -42,217 +42,226 @@ class Printed:
         return self.text
 
 
-class Changed:
-    """Within an answer, the index at which a row was changed last: that of the answer, since what
-    is compared is the whole.
+class IndexPlaceholder:
+    """Stands in for a row's modification index until the response is encoded.
+
+    Responses are compared as a whole, so every row gets the index of the response.
     """
 
 
-CHANGED = Changed()
+RESPONSE_INDEX = IndexPlaceholder()
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """What an endpoint answers."""
+class Result:
+    """The return value of an endpoint handler."""
 
     value: Any
-    """Plain values, for JSON; or bytes, which are sent as they are."""
+    """A JSON-serializable value, or bytes to send unchanged."""
     status: int = 200
     index: int = 0
-    """The index that the value itself has; 0 for most."""
+    """The value's own index, or 0 to have the cache assign an index."""
     exact: bool = False
-    """Whether clients need that index as it is, also where it is less than the one before."""
-    likewise: Any = None
-    """What is compared instead of the value, if it has the same in an order that varies."""
-    lasting: bool = True
-    """Whether it holds until one of its topics changes."""
+    """Whether `index` must be sent unchanged, even if it is lower than the previous index."""
+    compare_as: Any = None
+    """A stable substitute for `value` in change detection, for example if its order varies."""
+    cacheable: bool = True
+    """Whether the result stays valid until one of its topics changes."""
     kind: str = JSON
 
 
-REST = 3
-"""How many times as long as an answer took, no other one is looked for when it changes. With ten
-thousand instances that change all the time, clients that wait take a quarter of a core.
+THROTTLE_FACTOR = 3
+"""Blocked requests wait this multiple of a response's computation time before recomputing it. With
+10,000 constantly changing instances, this limits blocking queries to a quarter of a core.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class KeptAnswer:
-    """An answer as it is sent."""
+class CachedResponse:
+    """An encoded response and the data needed to revalidate it."""
 
-    number: int
-    """The last change before it."""
+    version: int
+    """The version of the response's topics when it was computed."""
     index: int
     digest: bytes
     status: int
     body: bytes
     kind: str
-    lasting: bool
-    rests_until: float
-    """The time from which clients that wait may get another one."""
+    cacheable: bool
+    throttled_until: float
+    """The earliest time at which a blocked request may recompute the response."""
 
 
-class AnswerCache:
-    """The latest answer to each question, as far as there is room."""
+class ResponseCache:
+    """A size-limited LRU cache of the latest response to each query."""
 
-    def __init__(self, changes: Changes, behind: Callable[[], bool]) -> None:
-        """`behind` tells whether there are changes that have not been noted yet, like a write of
-        the client that asks now.
+    def __init__(self, changes: ChangeTracker, is_stale: Callable[[], bool]) -> None:
+        """Create an empty cache.
+
+        `is_stale` returns whether there are changes that `changes` has not recorded yet, such as a
+        write that the requesting client has just made.
         """
         self._changes = changes
-        self._behind = behind
-        self._kept: OrderedDict[str, KeptAnswer] = OrderedDict()
+        self._is_stale = is_stale
+        self._entries: OrderedDict[str, CachedResponse] = OrderedDict()
         self._bytes = 0
-        self._looked_for: dict[str, trio.Event] = {}
-        """The questions whose answers are being worked out, each with its end."""
+        self._in_flight: dict[str, trio.Event] = {}
+        """For each key being computed, an event that is set on completion."""
 
     async def get(
-        self, question: str, topics: Sequence[str], find: Callable[[], Awaitable[Found]]
-    ) -> KeptAnswer:
-        """The answer to a question: a kept one, or what `find` returns. Those who ask the same at
-        once get one answer.
-        """
-        while (ended := self._looked_for.get(question)) is not None:
-            await ended.wait()
-        number, before = self._changes.number(topics), self._kept.get(question)
-        holds = before is not None and before.number == number and before.lasting
-        if before is not None and holds and not self._behind():
-            self._kept.move_to_end(question)
-            return before
-        ended = self._looked_for[question] = trio.Event()
-        try:
-            kept = await self._find(before, number, find)
-        finally:
-            del self._looked_for[question]
-            ended.set()
-        self._keep(question, kept)
-        return kept
+        self, key: str, topics: Sequence[str], compute: Callable[[], Awaitable[Result]]
+    ) -> CachedResponse:
+        """Return the cached response for `key`, calling `compute` if it is missing or outdated.
 
-    async def _find(
-        self, before: KeptAnswer | None, number: int, find: Callable[[], Awaitable[Found]]
-    ) -> KeptAnswer:
-        began = trio.current_time()
-        found = await find()
-        digest = digest_of(found)
-        if found.exact:
-            index = found.index
-        elif before is not None and before.digest == digest:
-            index = before.index
+        Concurrent requests for the same key share one computation.
+        """
+        while (done := self._in_flight.get(key)) is not None:
+            await done.wait()
+        version, previous = self._changes.version(topics), self._entries.get(key)
+        is_current = previous is not None and previous.version == version and previous.cacheable
+        if previous is not None and is_current and not self._is_stale():
+            self._entries.move_to_end(key)
+            return previous
+        done = self._in_flight[key] = trio.Event()
+        try:
+            response = await self._build_response(previous, version, compute)
+        finally:
+            del self._in_flight[key]
+            done.set()
+        self._store(key, response)
+        return response
+
+    async def _build_response(
+        self,
+        previous: CachedResponse | None,
+        version: int,
+        compute: Callable[[], Awaitable[Result]],
+    ) -> CachedResponse:
+        started = trio.current_time()
+        result = await compute()
+        digest = result_digest(result)
+        if result.exact:
+            index = result.index
+        elif previous is not None and previous.digest == digest:
+            index = previous.index
         else:
-            index = found.index or number
-            if before is not None and index <= before.index:  # the greatest of several has gone
-                index = max(before.index + 1, number)
-        body = body_of(found, index)
+            index = result.index or version
+            # The index must still increase, even if the entry with the highest index was deleted.
+            if previous is not None and index <= previous.index:
+                index = max(previous.index + 1, version)
+        body = encode_body(result, index)
         now = trio.current_time()
-        rests = now + REST * (now - began)
-        return KeptAnswer(
-            number, index, digest, found.status, body, found.kind, found.lasting, rests
+        resume_at = now + THROTTLE_FACTOR * (now - started)
+        return CachedResponse(
+            version, index, digest, result.status, body, result.kind, result.cacheable, resume_at
         )
 
-    def _keep(self, question: str, kept: KeptAnswer) -> None:
-        before = self._kept.pop(question, None)
-        self._kept[question] = kept
-        self._bytes += _size(question, kept) - (0 if before is None else _size(question, before))
-        while self._bytes > KEPT_BYTES and len(self._kept) > 1:
-            self._bytes -= _size(*self._kept.popitem(last=False))
+    def _store(self, key: str, response: CachedResponse) -> None:
+        previous = self._entries.pop(key, None)
+        self._entries[key] = response
+        self._bytes += _size(key, response) - (0 if previous is None else _size(key, previous))
+        while self._bytes > MAX_CACHE_BYTES and len(self._entries) > 1:
+            self._bytes -= _size(*self._entries.popitem(last=False))
 
 
-def _size(question: str, kept: KeptAnswer) -> int:
-    return len(question) + len(kept.body) + ENTRY_BYTES
+def _size(key: str, response: CachedResponse) -> int:
+    return len(key) + len(response.body) + ENTRY_OVERHEAD_BYTES
 
 
-def digest_of(found: Found) -> bytes:
-    """A hash of what clients count as another answer."""
-    value = found.value if found.likewise is None else found.likewise
-    # What checks have printed is not compared, nor when a row was changed.
+def result_digest(result: Result) -> bytes:
+    """Hash the parts of `result` that clients consider when detecting a change."""
+    value = result.value if result.compare_as is None else result.compare_as
+    # `default` hashes check output and index placeholders as null, so neither counts as a change.
     data = value if isinstance(value, bytes) else json.dumps(value, default=lambda _: None).encode()
-    return blake2b(data, digest_size=16, salt=str(found.status).encode()).digest()
+    return blake2b(data, digest_size=16, salt=str(result.status).encode()).digest()
 
 
-def body_of(found: Found, index: int = 0) -> bytes:
-    """What is sent of it."""
-    if isinstance(found.value, bytes):
-        return found.value
+def encode_body(result: Result, index: int = 0) -> bytes:
+    """Encode `result` as a response body, substituting `index` for the index placeholders."""
+    if isinstance(result.value, bytes):
+        return result.value
 
     def plain(value: object) -> str | int:
-        return index if value is CHANGED else str(value)
+        return index if value is RESPONSE_INDEX else str(value)
 
-    return json.dumps(found.value, default=plain, separators=(",", ":")).encode()
+    return json.dumps(result.value, default=plain, separators=(",", ":")).encode()
 
 
-TOPICS_MAX = 10_000
-"""The most topics whose last change is remembered: 2 MB. The others count as changed when the last
-of these were forgotten.
+MAX_TRACKED_TOPICS = 10_000
+"""Maximum number of topic versions to track (about 2 MB). At the limit the table is cleared, and
+untracked topics are treated as having changed at that moment.
 """
 
-WOKEN = 50
-"""The most requests that go on at a time, so that those of thousands hold up no datagram."""
+WAKE_BATCH_SIZE = 50
+"""Maximum number of requests to wake per batch, so that thousands of them do not delay gossip."""
 
 
-def topic_of(service: str) -> str:
-    """The topic of one service, which clients ask for in any letter case."""
+def service_topic(service: str) -> str:
+    """Return the topic for `service`. Service names are case-insensitive."""
     return f"service/{service.lower()}"
 
 
-class ClientGone(Exception):  # noqa: N818  (a state, as in trio.ClosedResourceError)
-    """The client has closed its connection while it waited for an answer."""
+class ClientDisconnectedError(Exception):
+    """The client closed its connection during a blocking query."""
 
 
-class Changes:
-    """The number of the last change of each topic, and the requests that wait for the next.
+class ChangeTracker:
+    """Tracks the version of each topic and wakes the requests that are blocked on it.
 
-    A *topic* is something that an answer depends on: one service, all of them, the members, a key.
-    Each change has a number that is greater than all before it: microseconds since 1970, so that
-    numbers are never 0, fit what clients store them in, and usually go on rising after a restart.
+    A *topic* is something a response depends on: a service, all services, the member list or a key.
+    Versions increase strictly and are based on microseconds since the Unix epoch. They are
+    therefore never 0, fit in clients' integer types, and usually keep increasing after a restart.
     """
 
     def __init__(self) -> None:
         self.latest = time.time_ns() // 1000
-        """The number of the last change of all."""
-        self._floor = self.latest
+        """The highest version of any topic."""
+        self._default_version = self.latest
         self._last: dict[str, int] = {}
         self._waiting: dict[str, dict[trio.CancelScope, None]] = {}
         self._due: deque[trio.CancelScope] = deque()
-        self._news = trio.Event()
+        self._has_due = trio.Event()
 
-    def note(self, topic: str) -> None:
-        """This has changed."""
+    def record(self, topic: str) -> None:
+        """Record a change to `topic` and schedule its waiters to be woken."""
         self.latest = max(self.latest + 1, time.time_ns() // 1000)
-        if len(self._last) >= TOPICS_MAX:
+        if len(self._last) >= MAX_TRACKED_TOPICS:
             self._last.clear()
-            self._floor = self.latest
+            self._default_version = self.latest
         self._last[topic] = self.latest
-        self._wake(self._waiting.pop(topic, {}))
+        self._schedule_wakeup(self._waiting.pop(topic, {}))
 
-    def note_all(self) -> None:
-        """Anything may have changed."""
+    def record_all(self) -> None:
+        """Record a change to every topic."""
         self._last.clear()
-        self.latest = self._floor = max(self.latest + 1, time.time_ns() // 1000)
+        self.latest = self._default_version = max(self.latest + 1, time.time_ns() // 1000)
         waiting, self._waiting = self._waiting, {}
         for scopes in waiting.values():
-            self._wake(scopes)
+            self._schedule_wakeup(scopes)
 
-    def number(self, topics: Sequence[str]) -> int:
-        """That of the last change of any of these."""
-        return max(self._last.get(topic, self._floor) for topic in topics)
+    def version(self, topics: Sequence[str]) -> int:
+        """Return the highest version among `topics`."""
+        return max(self._last.get(topic, self._default_version) for topic in topics)
 
     async def wait(
         self,
         topics: Sequence[str],
-        number: int,
+        version: int,
         deadline: float,
-        until_gone: Callable[[], Awaitable[object]],
+        wait_disconnected: Callable[[], Awaitable[object]],
     ) -> None:
-        """Return when any of these has changed after the change of this number, or when the time is
-        up; `ClientGone` when `until_gone` returns before.
+        """Block until any of `topics` is newer than `version`, or until `deadline`.
+
+        Raises `ClientDisconnectedError` if `wait_disconnected` returns first.
         """
-        if self.number(topics) > number:
+        if self.version(topics) > version:
             return
         with trio.CancelScope(deadline=deadline) as scope:
             for topic in topics:
                 self._waiting.setdefault(topic, {})[scope] = None
             try:
-                await until_gone()
-                raise ClientGone
+                await wait_disconnected()
+                raise ClientDisconnectedError
             finally:
                 for topic in topics:
                     if (waiting := self._waiting.get(topic)) is not None:
@@ -260,17 +269,17 @@ class Changes:
                         if not waiting:
                             del self._waiting[topic]
 
-    def _wake(self, scopes: dict[trio.CancelScope, None]) -> None:
+    def _schedule_wakeup(self, scopes: dict[trio.CancelScope, None]) -> None:
         if scopes:
             self._due.extend(scopes)
-            self._news.set()
+            self._has_due.set()
 
-    async def wake(self) -> None:
-        """Have those go on for which something has changed, for ever."""
+    async def run_wakeups(self) -> None:
+        """Wake the scheduled waiters in batches until cancelled."""
         while True:
-            await self._news.wait()
-            self._news = trio.Event()
+            await self._has_due.wait()
+            self._has_due = trio.Event()
             while self._due:
-                for _ in range(min(WOKEN, len(self._due))):
+                for _ in range(min(WAKE_BATCH_SIZE, len(self._due))):
                     self._due.popleft().cancel()
                 await trio.lowlevel.checkpoint()

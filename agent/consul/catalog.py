@@ -1,4 +1,4 @@
-"""What is known of all members and their services: `catalog/`, `health/`, `status/`."""
+"""The cluster-wide read endpoints: `catalog/`, `health/`, `status/` and `coordinate/`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,15 @@ from typing import Any
 import trio
 
 from coterie.agent.consul import serializers as rows
-from coterie.agent.consul.blocking_queries import Found, topic_of
-from coterie.agent.consul.endpoints import ConsulQuestion, Endpoint, Endpoints, Refused, always
-from coterie.agent.consul.filters import FilterError, selector
+from coterie.agent.consul.blocking_queries import Result, service_topic
+from coterie.agent.consul.endpoints import (
+    ConsulRequest,
+    Endpoint,
+    Endpoints,
+    RequestError,
+    fixed_names,
+)
+from coterie.agent.consul.filters import FilterError, compile_filter
 from coterie.agent.consul.serializers import Row
 from coterie.gossip import Member
 from coterie.node import internal_api as inner
@@ -25,10 +31,10 @@ class Catalog:
         self._datacenter = datacenter
 
     def endpoints(self) -> Endpoints:
-        def one_service(question: ConsulQuestion) -> tuple[str, ...]:
-            return (topic_of(question.name),)
+        def one_service(request: ConsulRequest) -> tuple[str, ...]:
+            return (service_topic(request.name),)
 
-        everything = always("services", "members")
+        everything = fixed_names("services", "members")
         return {
             "GET status/leader": Endpoint(self.leader),
             "GET status/peers": Endpoint(self.peers),
@@ -36,127 +42,134 @@ class Catalog:
             "GET catalog/nodes": Endpoint(self.nodes, everything),
             "GET catalog/node/": Endpoint(self.node, everything),
             "GET catalog/node-services/": Endpoint(self.node_services, everything),
-            "GET catalog/services": Endpoint(self.services, always("services")),
-            "GET catalog/service/": Endpoint(self.service, one_service, about=self._about),
-            "GET health/service/": Endpoint(self.health, one_service, about=self._about),
-            "GET health/checks/": Endpoint(self.checks, one_service, about=self._about),
+            "GET catalog/services": Endpoint(self.services, fixed_names("services")),
+            "GET catalog/service/": Endpoint(
+                self.service, one_service, acl_names=self._service_names
+            ),
+            "GET health/service/": Endpoint(
+                self.health, one_service, acl_names=self._service_names
+            ),
+            "GET health/checks/": Endpoint(self.checks, one_service, acl_names=self._service_names),
             "GET health/node/": Endpoint(self.node_checks, everything),
             "GET health/state/": Endpoint(self.state, everything),
             "GET coordinate/nodes": Endpoint(self.coordinates, everything),
             "GET coordinate/node/": Endpoint(self.coordinate, everything),
         }
 
-    def leader(self, _: ConsulQuestion) -> Found:
-        """Clients only look whether there is a leader. Here every member can answer, and this one
-        does.
-        """
-        return Found(str(self._node.address))
+    def leader(self, _: ConsulRequest) -> Result:
+        """Report this member as the leader. Clients only check that a leader exists."""
+        return Result(str(self._node.address))
 
-    def peers(self, _: ConsulQuestion) -> Found:
-        """The members that can answer: all that run."""
-        return Found([str(each.address) for each in self._members() if rows.runs(each)])
+    def peers(self, _: ConsulRequest) -> Result:
+        """List the addresses of all live members, since any of them can serve requests."""
+        return Result([str(each.address) for each in self._members() if rows.is_live(each)])
 
-    def datacenters(self, _: ConsulQuestion) -> Found:
-        """The only one."""
-        return Found([self._datacenter])
+    def datacenters(self, _: ConsulRequest) -> Result:
+        """List the cluster's single datacenter."""
+        return Result([self._datacenter])
 
-    def nodes(self, question: ConsulQuestion) -> Found:
-        """All members."""
-        members = [each for each in self._members() if _has_meta(each, question)]
+    def nodes(self, request: ConsulRequest) -> Result:
+        """List the members as Consul nodes."""
+        members = [each for each in self._members() if _has_meta(each, request)]
         found = [rows.node(each, self._datacenter) for each in members]
-        return self._near(question, selected(found, question, rows.NODE), _name_of)
+        return self._sort_by_proximity(request, apply_filter(found, request, rows.NODE), _node_name)
 
-    def node(self, question: ConsulQuestion) -> Found:
-        """A member and its instances, by their ids."""
-        found = self.node_services(question).value
+    def node(self, request: ConsulRequest) -> Result:
+        """Return a member and its instances, keyed by ID."""
+        found = self.node_services(request).value
         if found["Node"] is None:
-            return Found(None)
-        return Found({**found, "Services": {each["ID"]: each for each in found["Services"]}})
+            return Result(None)
+        return Result({**found, "Services": {each["ID"]: each for each in found["Services"]}})
 
-    def node_services(self, question: ConsulQuestion) -> Found:
-        """A member and its instances, as a list."""
-        member = self._member(question.name)
+    def node_services(self, request: ConsulRequest) -> Result:
+        """Return a member and a list of its instances."""
+        member = self._member(request.name)
         if member is None:
-            return Found({"Node": None, "Services": None})
+            return Result({"Node": None, "Services": None})
         own = [rows.service(each) for each in self._node.services.of_member(member.name)]
-        services = selected(own, question, rows.SERVICE)
-        return Found({"Node": rows.node(member, self._datacenter), "Services": services})
+        services = apply_filter(own, request, rows.SERVICE)
+        return Result({"Node": rows.node(member, self._datacenter), "Services": services})
 
-    async def services(self, question: ConsulQuestion) -> Found:
-        """All services with their tags."""
-        if not question.all("node-meta") and not question.one("filter"):
+    async def services(self, request: ConsulRequest) -> Result:
+        """Return the name and tags of every service."""
+        if not request.param_list("node-meta") and not request.param("filter"):
             names = self._node.services.names()
-            return Found({name: list(tags) for name, tags in names.items()})
+            return Result({name: list(tags) for name, tags in names.items()})
         tags: dict[str, dict[str, None]] = {}
-        for row in self._flat(await self._all(), question):
+        for row in self._catalog_rows(await self._all_instances(), request):
             tags.setdefault(row["ServiceName"], {}).update(dict.fromkeys(row["ServiceTags"]))
-        return Found({name: sorted(tags[name]) for name in sorted(tags)})
+        return Result({name: sorted(tags[name]) for name in sorted(tags)})
 
-    def service(self, question: ConsulQuestion) -> Found:
-        """The instances of a service, in whatever state."""
-        found = self._flat(self._instances(question), question)
-        return self._near(question, found, _name_of)
+    def service(self, request: ConsulRequest) -> Result:
+        """List the instances of a service, regardless of health."""
+        found = self._catalog_rows(self._instances(request), request)
+        return self._sort_by_proximity(request, found, _node_name)
 
-    def health(self, question: ConsulQuestion) -> Found:
-        """The instances of a service with all checks; with `passing`, those without a worse one."""
+    def health(self, request: ConsulRequest) -> Result:
+        """List a service's instances with their checks. `?passing` requires all checks to pass."""
         found = [
             rows.entry(each, self._datacenter)
-            for each in self._instances(question)
-            if _has_meta(each.member, question)
+            for each in self._instances(request)
+            if _has_meta(each.member, request)
         ]
-        if question.on("passing"):
+        if request.flag("passing"):
             found = [entry for entry in found if rows.worst(entry["Checks"]) == "passing"]
-        chosen = selected(found, question, rows.ENTRY)
-        return self._near(question, chosen, lambda entry: str(entry["Node"]["Node"]))
+        chosen = apply_filter(found, request, rows.ENTRY)
+        return self._sort_by_proximity(request, chosen, lambda entry: str(entry["Node"]["Node"]))
 
-    def checks(self, question: ConsulQuestion) -> Found:
-        """The checks of a service."""
-        found = [  # whatever their tags are
+    def checks(self, request: ConsulRequest) -> Result:
+        """List the checks of a service."""
+        # As in Consul, this endpoint ignores the `tag` parameter.
+        found = [
             check
-            for each in self._node.services.instances(question.name)
-            if _has_meta(each.member, question)
+            for each in self._node.services.instances(request.name)
+            if _has_meta(each.member, request)
             for check in rows.service_checks(each)
         ]
-        return self._near(question, selected(found, question, rows.CHECK), _name_of)
+        return self._sort_by_proximity(
+            request, apply_filter(found, request, rows.CHECK), _node_name
+        )
 
-    async def node_checks(self, question: ConsulQuestion) -> Found:
-        """The checks of a member and of its instances."""
-        member = self._member(question.name)
+    async def node_checks(self, request: ConsulRequest) -> Result:
+        """List the checks of a member and its instances."""
+        member = self._member(request.name)
         found = await self._checks([member] if member else [])
-        return Found(selected(found, question, rows.CHECK))
+        return Result(apply_filter(found, request, rows.CHECK))
 
-    async def state(self, question: ConsulQuestion) -> Found:
-        """All checks in one state, or in any."""
-        members = [each for each in self._members() if _has_meta(each, question)]
+    async def state(self, request: ConsulRequest) -> Result:
+        """List all checks with the given status, or every check for "any"."""
+        members = [each for each in self._members() if _has_meta(each, request)]
         found = [
             check
             for check in await self._checks(members)
-            if question.name in ("any", check["Status"])
+            if request.name in ("any", check["Status"])
         ]
-        return self._near(question, selected(found, question, rows.CHECK), _name_of)
+        return self._sort_by_proximity(
+            request, apply_filter(found, request, rows.CHECK), _node_name
+        )
 
-    def coordinates(self, _: ConsulQuestion) -> Found:
-        """Where members are, so that clients know how far any two are apart."""
+    def coordinates(self, _: ConsulRequest) -> Result:
+        """List the network coordinates, from which clients estimate round-trip times."""
         known = inner.peer(self._node).coordinates
         found = [rows.coordinate(name, known[name]) for name in sorted(known)]
-        return Found(found, likewise=sorted(known), lasting=False)
+        return Result(found, compare_as=sorted(known), cacheable=False)
 
-    def coordinate(self, question: ConsulQuestion) -> Found:
-        """Where one member is."""
-        member, known = self._member(question.name), inner.peer(self._node).coordinates
+    def coordinate(self, request: ConsulRequest) -> Result:
+        """Return the network coordinate of one member."""
+        member, known = self._member(request.name), inner.peer(self._node).coordinates
         if member is None or member.name not in known:
-            return Found(b"", 404, lasting=False)
+            return Result(b"", 404, cacheable=False)
         found = [rows.coordinate(member.name, known[member.name])]
-        return Found(found, likewise=member.name, lasting=False)
+        return Result(found, compare_as=member.name, cacheable=False)
 
-    # What endpoints have in common.
+    # Shared helpers.
 
     def _members(self) -> list[Member]:
-        """The members that clients see as nodes."""
+        """Return the members that are exposed as Consul nodes."""
         return self._node.services.members()
 
     def _member(self, name: str) -> Member | None:
-        """A member by its name, in any letter case, or its id."""
+        """Look up a member by ID or case-insensitive name."""
         found = inner.peer(self._node).member(name)
         if found is not None and found.state != "left":
             return found
@@ -164,8 +177,8 @@ class Catalog:
         others = (e for e in self._members() if wanted in (e.name.lower(), rows.node_id(e)))
         return next(others, None)
 
-    async def _all(self) -> list[Instance]:
-        """All instances. Other tasks run in between: there may be ten thousand."""
+    async def _all_instances(self) -> list[Instance]:
+        """Return all instances, yielding to other tasks because there may be thousands."""
         found: list[Instance] = []
         for name in self._node.services.names():
             found += self._node.services.instances(name)
@@ -182,62 +195,65 @@ class Catalog:
         for name in by_member:
             for each in self._node.services.of_member(name):
                 by_member[name] += rows.service_checks(each)
-            await trio.lowlevel.checkpoint()  # there may be ten thousand
+            # There may be thousands of instances, so let other tasks run.
+            await trio.lowlevel.checkpoint()
         return [check for checks in by_member.values() for check in checks]
 
-    def _about(self, question: ConsulQuestion) -> tuple[str, ...]:
-        """A service by its name in the question, and by those that its instances have."""
-        found = self._node.services.instances(question.name)
-        return (question.name, *{each.name for each in found})
+    def _service_names(self, request: ConsulRequest) -> tuple[str, ...]:
+        """Return the requested service name and every spelling of it that instances use."""
+        found = self._node.services.instances(request.name)
+        return (request.name, *{each.name for each in found})
 
-    def _instances(self, question: ConsulQuestion) -> list[Instance]:
-        """The instances of a service that have all tags, in any letter case."""
-        wanted = {tag.lower() for tag in question.all("tag")}
-        found = self._node.services.instances(question.name)
+    def _instances(self, request: ConsulRequest) -> list[Instance]:
+        """Return the service's instances that have all requested tags, ignoring case."""
+        wanted = {tag.lower() for tag in request.param_list("tag")}
+        found = self._node.services.instances(request.name)
         return [each for each in found if not wanted or wanted <= {*map(str.lower, each.tags)}]
 
-    def _flat(self, instances: Sequence[Instance], question: ConsulQuestion) -> list[Row]:
+    def _catalog_rows(self, instances: Sequence[Instance], request: ConsulRequest) -> list[Row]:
         found = [
             rows.flat(each, self._datacenter)
             for each in instances
-            if _has_meta(each.member, question)
+            if _has_meta(each.member, request)
         ]
-        return selected(found, question, rows.FLAT)
+        return apply_filter(found, request, rows.FLAT)
 
-    def _near(
-        self, question: ConsulQuestion, found: list[Row], node_of: Callable[[Row], str]
-    ) -> Found:
-        """The rows, those of near members first if that is asked. Round trips change all the time:
-        the order is worked out anew for each answer, and is no reason for another one.
+    def _sort_by_proximity(
+        self, request: ConsulRequest, found: list[Row], node_of: Callable[[Row], str]
+    ) -> Result:
+        """Return the rows, sorted by round-trip time if the request has `?near`.
+
+        Round-trip times change constantly, so the order is recomputed for every response, and a
+        change of order alone does not wake a blocking query.
         """
-        near = question.one("near")
+        near = request.param("near")
         if not near:
-            return Found(found)
+            return Result(found)
         near = self._node.name if near in ("_agent", "_ip") else near
 
-        def away(row: Row) -> float:
+        def distance(row: Row) -> float:
             rtt = self._node.rtt(near, node_of(row))
             return inf if rtt is None else rtt
 
-        return Found(sorted(found, key=away), likewise=found, lasting=False)
+        return Result(sorted(found, key=distance), compare_as=found, cacheable=False)
 
 
-def _name_of(row: Row) -> str:
+def _node_name(row: Row) -> str:
     return str(row["Node"])
 
 
-def _has_meta(member: Member, question: ConsulQuestion) -> bool:
-    """Whether a member has the tags that `node-meta` asks for."""
-    pairs = (pair.partition(":") for pair in question.all("node-meta"))
+def _has_meta(member: Member, request: ConsulRequest) -> bool:
+    """Return whether `member` has all tags given in the `node-meta` parameters."""
+    pairs = (pair.partition(":") for pair in request.param_list("node-meta"))
     return all(member.tags.get(key) == value for key, _, value in pairs)
 
 
-def selected(found: list[Row], question: ConsulQuestion, example: Mapping[str, Any]) -> list[Row]:
-    """The rows that `filter` selects; all without one."""
-    text = question.one("filter")
+def apply_filter(found: list[Row], request: ConsulRequest, example: Mapping[str, Any]) -> list[Row]:
+    """Return the rows that match the `filter` parameter, or all rows if it is absent."""
+    text = request.param("filter")
     if not text:
         return found
     try:
-        return list(filter(selector(text, example), found))
+        return list(filter(compile_filter(text, example), found))
     except FilterError as error:
-        raise Refused(400, f"Failed to parse filter {text[:200]!r}: {error}") from None
+        raise RequestError(400, f"Failed to parse filter {text[:200]!r}: {error}") from None

@@ -1,4 +1,4 @@
-"""Endpoints: how they are found, what they read of a request, and how they refuse it."""
+"""Request and response types, routing and error responses for the Consul API."""
 
 from __future__ import annotations
 
@@ -8,33 +8,33 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from coterie.agent.access import tokens
-from coterie.agent.consul.blocking_queries import Found
+from coterie.agent.consul.blocking_queries import Result
 from coterie.node.service_definitions import squeezed
 
-BASE = "/v1/"
+API_PREFIX = "/v1/"
 
-KEYS = "kv/"
-"""The only path with a name where that may be empty: then it is about all keys."""
+KV_ROUTE = "kv/"
+"""The only route that accepts an empty name, which refers to all keys."""
 
 
 @dataclass(slots=True)
 class Request:
-    """A request that has come whole."""
+    """An HTTP request whose body has been fully received."""
 
     method: str
     target: str
-    """The path and the query, as they were sent."""
+    """The raw path and query string."""
     headers: Mapping[str, str]
-    """By name in lower case."""
+    """The headers, keyed by lowercase name."""
     body: bytes
-    until_gone: Callable[[], Awaitable[object]]
-    """Returns when the client has closed."""
+    wait_disconnected: Callable[[], Awaitable[object]]
+    """An async function that returns when the client closes the connection."""
     scheme: str = "http"
 
 
 @dataclass(slots=True)
 class Response:
-    """What a client gets."""
+    """An HTTP response that is ready to send."""
 
     status: int
     body: bytes
@@ -42,164 +42,173 @@ class Response:
     headers: Mapping[str, str] = field(default_factory=dict)
 
 
-class Refused(Exception):  # noqa: N818  (a client reads it as an answer)
-    """A request that is not answered as asked. The reason is plain text, as clients expect."""
+class RequestError(Exception):
+    """An error response. The reason is sent as plain text, as Consul clients expect."""
 
-    def __init__(self, status: int, why: str, headers: Mapping[str, str] | None = None) -> None:
-        super().__init__(why)
+    def __init__(self, status: int, reason: str, headers: Mapping[str, str] | None = None) -> None:
+        super().__init__(reason)
         self.status = status
         self.headers = headers or {}
 
 
-TRUTHS = {
-    spelled: truth
-    for truth, words in ((True, ("1", "t", "true")), (False, ("0", "f", "false")))
+GO_BOOLEANS = {
+    spelled: boolean
+    for boolean, words in ((True, ("1", "t", "true")), (False, ("0", "f", "false")))
     for word in words
     for spelled in (word, word.upper(), word.capitalize())
 }
-"""The values that say yes or no, as programs in Go read them."""
+"""The spellings of true and false that Go programs accept."""
 
 
 @dataclass(frozen=True, slots=True)
-class ConsulQuestion:
-    """What an endpoint is asked."""
+class ConsulRequest:
+    """A routed request, as passed to an endpoint handler."""
 
     method: str
     name: str
-    """The rest of the path: a service, an id, a key. It may have slashes."""
+    """The path after the route prefix: a service name, an ID or a key. May contain slashes."""
     params: Mapping[str, list[str]]
     body: bytes = b""
 
     def has(self, name: str) -> bool:
-        """Whether a parameter is there, whatever its value is: ``?raw``."""
+        """Return whether the query parameter `name` is present, with or without a value."""
         return name in self.params
 
-    def on(self, name: str) -> bool:
-        """Whether a switch is on: with a true value, or with none."""
-        return self.has(name) and (not self.one(name) or self.truth(name))
+    def flag(self, name: str) -> bool:
+        """Return whether the query parameter `name` is present and either empty or true."""
+        return self.has(name) and (not self.param(name) or self.boolean(name))
 
-    def truth(self, name: str) -> bool:
-        """A parameter that says yes or no; `Refused` for anything else."""
-        text = self.one(name)
-        if text not in TRUTHS:
-            raise Refused(
-                400, f"Invalid value for {name}: {text[:200]!r} is neither true nor false"
+    def boolean(self, name: str) -> bool:
+        """Parse the query parameter `name` as a boolean. Raises `RequestError` if it is invalid."""
+        text = self.param(name)
+        if text not in GO_BOOLEANS:
+            raise RequestError(
+                400, f"Invalid value for {name}: must be true or false, got {text[:200]!r}"
             )
-        return TRUTHS[text]
+        return GO_BOOLEANS[text]
 
-    def one(self, name: str) -> str:
-        """A parameter, the first one of several, or an empty text."""
+    def param(self, name: str) -> str:
+        """Return the first value of the query parameter `name`, or "" if it is absent."""
         return self.params.get(name, [""])[0]
 
-    def all(self, name: str) -> list[str]:
-        """A parameter that may come several times."""
+    def param_list(self, name: str) -> list[str]:
+        """Return all non-empty values of the repeatable query parameter `name`."""
         return [value for value in self.params.get(name, ()) if value]
 
     def fields(self) -> dict[str, Any]:
-        """The object in the body, whatever the client says of its type, by `squeezed` keys."""
+        """Parse the body as a JSON object and normalize its keys. Content-Type is ignored."""
         try:
             content = json.loads(self.body or b"{}")
         except ValueError as error:
-            raise Refused(400, f"Request decode failed: the body is no JSON: {error}") from None
-        return squeezed_keys(content, "the body")
+            raise RequestError(400, f"Request decode failed: invalid JSON: {error}") from None
+        return normalize_keys(content, "the body")
 
 
-def squeezed_keys(content: Any, what: str) -> dict[str, Any]:
-    """An object with its keys as `squeezed` has them, since clients spell them in many ways. None
-    is an empty one.
+def normalize_keys(content: Any, label: str) -> dict[str, Any]:
+    """Return the JSON object `content` with normalized keys and without null values.
+
+    Clients differ in how they spell keys; see `squeezed`. None is treated as an empty object.
+    `label` identifies the object in error messages.
     """
     if not isinstance(content, dict | None):
-        raise Refused(400, f"Request decode failed: {what} is no object")
+        raise RequestError(400, f"Request decode failed: {label} must be an object")
     return {squeezed(key): value for key, value in (content or {}).items() if value is not None}
 
 
-About = Callable[["ConsulQuestion"], tuple[str, ...]]
-"""Names that a question is about."""
+NameResolver = Callable[[ConsulRequest], tuple[str, ...]]
+"""A function that returns the names or topics that a request refers to."""
 
 
 class Endpoint(NamedTuple):
-    """How a path is answered."""
+    """A route's handler, with its blocking-query and authorization settings."""
 
-    answer: Callable[[ConsulQuestion], Found | Awaitable[Found]]
-    topics: About | None = None
-    """What the answer depends on, where a client may wait for another one."""
+    handler: Callable[[ConsulRequest], Result | Awaitable[Result]]
+    topics: NameResolver | None = None
+    """Returns the topics that the response depends on. None if blocking is not supported."""
     by_hash: bool = False
-    """Whether it then sends the hash of the last answer, in place of an index."""
+    """Whether blocking queries use a content hash instead of an index."""
     scope: tokens.Scope = "read"
-    """What a token has to allow, where the agent asks for one."""
-    about: About | None = None
-    """The names that the prefix of a token has to fit, all of them; None: no prefix will do."""
+    """The scope that a token must have, if the agent requires tokens."""
+    acl_names: NameResolver | None = None
+    """Returns the names that must all match the token's prefix. If None, tokens that have a prefix
+    are denied.
+    """
 
 
-def always(*names: str) -> About:
-    """The same names, whatever the question is."""
+def fixed_names(*names: str) -> NameResolver:
+    """Return a resolver that returns `names` for every request."""
     return lambda _: names
 
 
 Endpoints = Mapping[str, Endpoint]
-"""By method and path, as ``GET health/service/``. One that ends with a slash has a name behind it;
-``*`` is any method."""
+"""Endpoints keyed by method and path, such as ``GET health/service/``. A path with a trailing slash
+is followed by a name. The method ``*`` matches any method.
+"""
 
 
 class Routes:
-    """Finds the endpoint for a request."""
+    """Maps a method and path to an endpoint."""
 
     def __init__(self, *parts: Endpoints) -> None:
         self._paths: dict[str, dict[str, Endpoint]] = {}
         for part in parts:
-            for place, endpoint in part.items():
-                method, path = place.split(" ")
+            for route, endpoint in part.items():
+                method, path = route.split(" ")
                 self._paths.setdefault(path, {})[method] = endpoint
-        self._slashes = max(path.count("/") for path in self._paths)
+        self._max_depth = max(path.count("/") for path in self._paths)
 
     def find(self, method: str, path: str) -> tuple[Endpoint, str]:
-        """The endpoint, and the name behind its path; `Refused` when there is none."""
-        if not path.startswith(BASE):
-            page = "the agent's own page is at its --http address"
-            raise Refused(
-                404, f"Consul's interface is below {BASE}, and {path[:200]!r} is not; {page}"
+        """Return the matching endpoint and the name that follows its path.
+
+        Raises `RequestError` if no endpoint matches, and also to deliver the response to OPTIONS.
+        """
+        if not path.startswith(API_PREFIX):
+            page = "the dashboard is served at the agent's --http address"
+            raise RequestError(
+                404, f"Consul API paths must start with {API_PREFIX}, got {path[:200]!r}; {page}"
             )
-        path = path.removeprefix(BASE)
-        places = _places(path, self._slashes)
-        found = next((place for place in places if place[0] in self._paths), None)
+        path = path.removeprefix(API_PREFIX)
+        candidates = _route_candidates(path, self._max_depth)
+        found = next((route for route in candidates if route[0] in self._paths), None)
         if found is None:
-            one, two = path.partition("/")[0], "/".join(path.split("/")[:2])
-            missing = 404, f"there is no endpoint {BASE}{path[:200]}"
-            raise Refused(*REFUSED.get(two, REFUSED.get(one, missing)))
-        place, name = found
-        methods = self._paths[place]
+            first, first_two = path.partition("/")[0], "/".join(path.split("/")[:2])
+            missing = 404, f"no endpoint at {API_PREFIX}{path[:200]}"
+            raise RequestError(
+                *UNSUPPORTED_ROUTES.get(first_two, UNSUPPORTED_ROUTES.get(first, missing))
+            )
+        route, name = found
+        methods = self._paths[route]
         allow = {"Allow": ", ".join("GET, PUT" if each == "*" else each for each in methods)}
         if method == "OPTIONS":
-            raise Refused(200, "", allow)
-        if place.endswith("/") and not name and place != KEYS:
-            raise Refused(400, f"Missing name after {BASE}{place}")
+            raise RequestError(200, "", allow)
+        if route.endswith("/") and not name and route != KV_ROUTE:
+            raise RequestError(400, f"Missing name after {API_PREFIX}{route}")
         endpoint = methods.get("PUT" if method == "POST" else method, methods.get("*"))
         if endpoint is None:
-            raise Refused(405, f"method {method[:200]} not allowed", allow)
+            raise RequestError(405, f"method {method[:200]} not allowed", allow)
         return endpoint, name
 
 
-def _places(path: str, slashes: int) -> Iterator[tuple[str, str]]:
-    """Where the endpoint for a path may be, and the name that would be behind it. That may have
-    thousands of slashes, and an endpoint has at most so many.
+def _route_candidates(path: str, max_depth: int) -> Iterator[tuple[str, str]]:
+    """Yield the possible (route, name) splits of `path`, longest route first.
+
+    A name may contain thousands of slashes, so only the first `max_depth` are split on.
     """
     yield path.rstrip("/"), ""
-    parts = path.split("/", slashes)
+    parts = path.split("/", max_depth)
     for number in range(len(parts) - 1, 0, -1):
-        place = "/".join([*parts[:number], ""])
-        yield place, path[len(place) :]
+        route = "/".join([*parts[:number], ""])
+        yield route, path[len(route) :]
     yield f"{path}/", ""
 
 
-def by_name(question: ConsulQuestion) -> tuple[str, ...]:
-    """The name in the path, as that which a token's prefix is about."""
-    return (question.name,)
+def name_from_path(request: ConsulRequest) -> tuple[str, ...]:
+    """Return the name in the request path, to be checked against the token's prefix."""
+    return (request.name,)
 
 
 def as_value(data: bytes) -> str | bytes:
-    """What a client stores or sends as a value that all programs of a cluster read: as text, or as
-    bytes where it is none.
-    """
+    """Convert a request body to a cluster value: a string if it is valid UTF-8, else bytes."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -207,44 +216,44 @@ def as_value(data: bytes) -> str | bytes:
 
 
 def as_bytes(value: Any) -> bytes:
-    """Any value as bytes: a text as it is, and what is neither text nor bytes as JSON."""
+    """Convert a cluster value to bytes. Strings are encoded as UTF-8, other types as JSON."""
     if isinstance(value, bytes):
         return value
     return (value if isinstance(value, str) else json.dumps(value, default=bytes.hex)).encode()
 
 
-NO_LOCKS = (
-    "This cluster has no locks: it has no servers that agree on one order of writes, so in a"
-    " partition both sides would get the same lock. Sessions, cas, acquire, release and"
-    " transactions need a consensus system."
+LOCKS_UNSUPPORTED = (
+    "This cluster has no locks: without consensus on the order of writes, both sides of a"
+    " partition could acquire the same lock. Sessions, cas, acquire, release and"
+    " transactions require a consensus system."
 )
-NO_MESH = (
-    "This cluster has no service mesh: that needs an authority for certificates, which servers are."
+MESH_UNSUPPORTED = (
+    "This cluster has no service mesh: a mesh requires servers to act as a certificate authority."
     " Register the service without Kind, Connect and Proxy."
 )
-NO_SERVERS = "This cluster has no servers, and so nothing that would be about them."
-NO_NODES = (
-    "A service is registered at the agent of its own machine, with agent/service/register; one on a"
-    " machine without an agent at any other, with its Address."
+OPERATOR_UNSUPPORTED = "The operator API is not supported: this cluster has no servers."
+CATALOG_WRITES_UNSUPPORTED = (
+    "Use agent/service/register on the agent of the service's own host. If that host has no agent,"
+    " register the service with any other agent and set its Address."
 )
 
-REFUSED = {
-    "session": (501, NO_LOCKS),
-    "txn": (501, NO_LOCKS),
-    "acl": (401, "ACL support disabled: the agent has tokens of its own, see `coterie token`."),
-    "connect": (501, NO_MESH),
-    "agent/connect": (501, NO_MESH),
-    "catalog/connect": (501, NO_MESH),
-    "health/connect": (501, NO_MESH),
-    "config": (501, NO_MESH),
-    "discovery-chain": (501, NO_MESH),
-    "exported-services": (501, NO_MESH),
-    "peering": (501, NO_MESH),
-    "query": (501, "There are no prepared queries: ask health/service with tag, near and filter."),
-    "snapshot": (501, "Data is saved with `coterie backup`, and not over this interface."),
-    "operator": (501, NO_SERVERS),
-    "agent": (501, "No client of Consul can do this to an agent; the command `coterie` may."),
-    "catalog": (501, NO_NODES),
-    "coordinate": (501, "Round trips are known between the members of one cluster."),
+UNSUPPORTED_ROUTES = {
+    "session": (501, LOCKS_UNSUPPORTED),
+    "txn": (501, LOCKS_UNSUPPORTED),
+    "acl": (401, "ACL support disabled: the agent uses its own tokens; see `coterie token`."),
+    "connect": (501, MESH_UNSUPPORTED),
+    "agent/connect": (501, MESH_UNSUPPORTED),
+    "catalog/connect": (501, MESH_UNSUPPORTED),
+    "health/connect": (501, MESH_UNSUPPORTED),
+    "config": (501, MESH_UNSUPPORTED),
+    "discovery-chain": (501, MESH_UNSUPPORTED),
+    "exported-services": (501, MESH_UNSUPPORTED),
+    "peering": (501, MESH_UNSUPPORTED),
+    "query": (501, "Instead of prepared queries, use health/service with tag, near and filter."),
+    "snapshot": (501, "Snapshots are not supported; use `coterie backup` instead."),
+    "operator": (501, OPERATOR_UNSUPPORTED),
+    "agent": (501, "This agent operation is not supported here; try the `coterie` command."),
+    "catalog": (501, CATALOG_WRITES_UNSUPPORTED),
+    "coordinate": (501, "Coordinates are only available for the members of this cluster."),
 }
-"""The status and the reason, by the first part of the path, or the first two."""
+"""The status and reason for unsupported APIs, keyed by the first one or two path segments."""

@@ -1,16 +1,16 @@
-"""The language of `?filter=`, which selects rows of an answer.
+"""Parser and evaluator for the `?filter=` expressions that select rows of a response.
 
     filter  = and ("or" and)*            and = not ("and" not)*
     not     = "not" not | "(" filter ")" | match
     match   = field ("==" | "!=" | ["not"] "contains" | ["not"] "matches") value
             | value ["not"] "in" field | field "is" ["not"] "empty"
     field   = name ("." name | '["' any text '"]')*
-    value   = "text" | `text as it is` | number | field
+    value   = "text" | `raw text` | number | field
 
-What is not of this form, or names a field that the rows do not have, is refused. It never selects
-everything.
+An expression with a syntax error or an unknown field is rejected, rather than treated as matching
+every row.
 
-Reference: "Filtering" in the documentation of Consul's HTTP interface.
+Reference: "Filtering" in the Consul HTTP API documentation.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 MAX_LENGTH = 8192
-"""The most characters of a filter."""
+"""Maximum length of a filter, in characters."""
 
 MAX_DEPTH = 50
-"""How deep its parentheses and negations may go."""
+"""Maximum nesting depth of parentheses and negations."""
 
 BOOLEANS = {
     **dict.fromkeys(("true", "True", "TRUE", "t", "T", "1"), True),
     **dict.fromkeys(("false", "False", "FALSE", "f", "F", "0"), False),
 }
-"""What Go reads as true and false."""
+"""The spellings of true and false that Go programs accept."""
 
-Test = Callable[[Any], bool]
+Predicate = Callable[[Any], bool]
 Row = Mapping[str, Any]
 
 
 class FilterError(ValueError):
-    """A text is no filter for these rows."""
+    """A filter is malformed or does not apply to the rows being filtered."""
 
 
 class Token(NamedTuple):
-    """A part of the text of a filter."""
+    """A lexical token of a filter."""
 
     kind: str
     text: str
@@ -56,72 +56,80 @@ _TOKENS = re.compile(
 )
 
 _ESCAPES = re.compile(r"\\(?:x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|(.))", re.DOTALL)
-_PLAIN = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v"}
+_SIMPLE_ESCAPES = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v"}
 
 
-def selector(text: str, example: Row) -> Test:
-    """Whether a row is selected by a filter; `FilterError` when the text is none. The fields that
-    rows have are those of the example: an empty dictionary there may have any key, with texts.
+def compile_filter(text: str, example: Row) -> Predicate:
+    """Compile the filter `text` to a predicate on rows. Raises `FilterError` if it is invalid.
+
+    `example` is a sample row that defines the available fields and their types. An empty dict in it
+    stands for a string map with arbitrary keys.
     """
     if len(text) > MAX_LENGTH:
-        raise FilterError(f"a filter has at most {MAX_LENGTH} characters")
+        raise FilterError(f"a filter must have at most {MAX_LENGTH} characters")
     return Parser(text, example).parse()
 
 
 class Match(NamedTuple):
-    """A field, and what is asked of it."""
+    """A single comparison of a field with a value."""
 
     path: tuple[str, ...]
     operator: str
     value: str
     negated: bool
 
-    def test(self, example: Row) -> Test:
-        """The question to a row."""
-        path, negated, asked = self.path, self.negated, self._asked(_example(example, self.path))
-        without = negated != (self.operator == "empty")
+    def test(self, example: Row) -> Predicate:
+        """Compile the comparison to a predicate on rows shaped like `example`."""
+        path, negated, matches = (
+            self.path,
+            self.negated,
+            self._value_predicate(_field_example(example, self.path)),
+        )
+        if_missing = negated != (self.operator == "empty")
 
         def test(row: Any) -> bool:
-            # A field of the rows in a list holds for one of them, as `Checks.Status` does. A key
-            # that a map lacks is empty, equal to nothing, and in none.
+            # A path through a list, such as `Checks.Status`, matches if any element matches. A
+            # missing map key counts as empty: it equals no value and contains no value.
             found = list(_values(row, path))
-            return any(asked(value) != negated for value in found) if found else without
+            return any(matches(value) != negated for value in found) if found else if_missing
 
         return test
 
-    def _asked(self, example: Any) -> Test:
-        """The question without its negation, by the type of the field."""
+    def _value_predicate(self, example: Any) -> Predicate:
+        """Return the non-negated predicate for a field value of the same type as `example`."""
         name, kind, value = ".".join(self.path), type(example), self.value
         if kind in (int, bool) and self.operator != "equal":
-            raise FilterError(f"{name} is no text: ask for == or !=")
+            raise FilterError(f"{name} is not a string; use == or !=")
         if self.operator == "empty":
             return lambda found: not (found if isinstance(found, list | dict) else str(found))
         if self.operator == "in":
             return lambda found: value in (found if isinstance(found, list | dict) else str(found))
         if kind in (list, dict):
-            raise FilterError(f"{name} has several values: ask for `in` or `is empty`")
+            raise FilterError(f"{name} has several values; use `in` or `is empty`")
         if self.operator == "matches":
-            return _expression(value)
+            return _regex_predicate(value)
         if kind is bool:
             if value not in BOOLEANS:
-                raise FilterError(f"{name} is true or false, not {value!r}")
+                raise FilterError(f"{name} must be true or false, got {value!r}")
             return lambda found: found is BOOLEANS[value]
         if kind is int:
             if not re.fullmatch("-?[0-9]{1,18}", value):
-                raise FilterError(f"{name} is a whole number, not {value!r}")
+                raise FilterError(f"{name} must be an integer, got {value!r}")
             return lambda found: bool(found == int(value))
         return lambda found: str(found) == value
 
 
-def _expression(pattern: str) -> Test:
-    """Whether a regular expression is found in a text. They are those of RE2, as in Consul, and not
-    Python's: some of those would run for ever, and nothing else in this process beside them.
+def _regex_predicate(pattern: str) -> Predicate:
+    """Return a predicate that searches a value for the regular expression `pattern`.
+
+    This uses RE2, as Consul does. Python's `re` can backtrack indefinitely, which would block the
+    whole process.
     """
     try:
         re2 = import_module("re2")
     except ModuleNotFoundError:
         raise FilterError(
-            "`matches` needs the package google-re2 at the agent; try: pip install google-re2"
+            "`matches` requires the google-re2 package on the agent; try: pip install google-re2"
         ) from None
     options = re2.Options()
     options.log_errors = False
@@ -129,25 +137,23 @@ def _expression(pattern: str) -> Test:
         expression = re2.compile(pattern, options=options)
     except re2.error as error:
         why = error.args[0].decode(errors="replace") if error.args else "malformed"
-        raise FilterError(f"{pattern!r} is no regular expression: {why}") from None
+        raise FilterError(f"invalid regular expression {pattern!r}: {why}") from None
     return lambda found: expression.search(str(found)) is not None
 
 
-def _example(example: Any, path: tuple[str, ...]) -> Any:
-    """The example of a field; `FilterError` when rows have no such field."""
+def _field_example(example: Any, path: tuple[str, ...]) -> Any:
+    """Return the sample value at `path`. Raises `FilterError` if the field does not exist."""
     for name in path:
         while isinstance(example, list) and example:
             example = example[0]
         if not isinstance(example, Mapping) or (example and name not in example):
-            raise FilterError(f"there is no field {'.'.join(path)}")
+            raise FilterError(f"unknown field {'.'.join(path)}")
         example = example[name] if example else ""
     return example
 
 
 def _values(row: Any, path: tuple[str, ...]) -> Iterator[Any]:
-    """The values of a field: one, or one for each row of a list on the way; none where a map does
-    not have the key.
-    """
+    """Yield the values at `path`, descending into every list element. Missing keys are skipped."""
     for index, name in enumerate(path):
         if isinstance(row, list):
             for each in row:
@@ -160,97 +166,97 @@ def _values(row: Any, path: tuple[str, ...]) -> Iterator[Any]:
 
 
 class Parser:
-    """Reads a filter from left to right."""
+    """A recursive-descent parser for filters."""
 
     def __init__(self, text: str, example: Row) -> None:
         self._tokens = list(_tokens(text))
         self._example = example
         self._next = 0
 
-    def parse(self) -> Test:
-        """The whole filter."""
+    def parse(self) -> Predicate:
+        """Parse the entire filter and return its predicate."""
         test = self._or(0)
         if self._next < len(self._tokens):
-            raise FilterError(f"{self._tokens[self._next].text!r} is not expected there")
+            raise FilterError(f"unexpected token {self._tokens[self._next].text!r}")
         return test
 
-    def _or(self, depth: int) -> Test:
+    def _or(self, depth: int) -> Predicate:
         tests = [self._and(depth)]
-        while self._take("or"):
+        while self._accept("or"):
             tests.append(self._and(depth))
         return tests[0] if len(tests) == 1 else lambda row: any(test(row) for test in tests)
 
-    def _and(self, depth: int) -> Test:
+    def _and(self, depth: int) -> Predicate:
         tests = [self._not(depth)]
-        while self._take("and"):
+        while self._accept("and"):
             tests.append(self._not(depth))
         return tests[0] if len(tests) == 1 else lambda row: all(test(row) for test in tests)
 
-    def _not(self, depth: int) -> Test:
+    def _not(self, depth: int) -> Predicate:
         if depth > MAX_DEPTH:
-            raise FilterError(f"it is nested more than {MAX_DEPTH} levels deep")
-        if self._take("not"):
+            raise FilterError(f"the filter is nested more than {MAX_DEPTH} levels deep")
+        if self._accept("not"):
             inner = self._not(depth + 1)
             return lambda row: not inner(row)
-        if self._take("("):
+        if self._accept("("):
             test = self._or(depth + 1)
-            self._need(")")
+            self._expect(")")
             return test
         return self._match().test(self._example)
 
     def _match(self) -> Match:
-        first = self._token()
+        first = self._next_token()
         path = self._path(first) if first.kind == "name" else ()
         value = ".".join(path) if path else _unquoted(first)
-        negated = self._take("not")
-        if self._take("in"):
-            return Match(self._path(self._token()), "in", value, negated)
+        negated = self._accept("not")
+        if self._accept("in"):
+            return Match(self._path(self._next_token()), "in", value, negated)
         if not path:
-            raise FilterError(f"`in` or `not in` has to follow {first.text}")
-        if not negated and self._take("is"):
-            negated = self._take("not")
-            self._need("empty")
+            raise FilterError(f"expected `in` or `not in` after {first.text}")
+        if not negated and self._accept("is"):
+            negated = self._accept("not")
+            self._expect("empty")
             return Match(path, "empty", "", negated)
         for sign, operator in (("contains", "in"), ("matches", "matches")):
-            if self._take(sign):
+            if self._accept(sign):
                 return Match(path, operator, self._value(), negated)
         for sign, unequal in (("==", False), ("!=", True)):
-            if not negated and self._take(sign):
+            if not negated and self._accept(sign):
                 return Match(path, "equal", self._value(), unequal)
-        raise FilterError(f"nothing is asked of {value}")
+        raise FilterError(f"expected an operator after {value}")
 
     def _value(self) -> str:
-        token = self._token()
+        token = self._next_token()
         return ".".join(self._path(token)) if token.kind == "name" else _unquoted(token)
 
     def _path(self, first: Token) -> tuple[str, ...]:
-        """A field, whose first name has been read."""
+        """Parse a field path that starts with the already consumed token `first`."""
         if first.kind != "name":
-            raise FilterError(f"{first.text} is no field")
+            raise FilterError(f"expected a field, got {first.text}")
         names = [first.text]
         while True:
-            if self._take("."):
-                name = self._token()
+            if self._accept("."):
+                name = self._next_token()
                 if name.kind != "name":
-                    raise FilterError(f"{name.text} is no name of a field")
+                    raise FilterError(f"expected a field name, got {name.text}")
                 names.append(name.text)
-            elif self._take("["):
-                key = self._token()
+            elif self._accept("["):
+                key = self._next_token()
                 if key.kind != "text":
-                    raise FilterError("a key in brackets has quotes")
+                    raise FilterError("a key in brackets must be in quotes")
                 names.append(_unquoted(key))
-                self._need("]")
+                self._expect("]")
             else:
                 return tuple(names)
 
-    def _token(self) -> Token:
+    def _next_token(self) -> Token:
         if self._next == len(self._tokens):
-            raise FilterError("it ends too early")
+            raise FilterError("unexpected end of filter")
         self._next += 1
         return self._tokens[self._next - 1]
 
-    def _take(self, text: str) -> bool:
-        """Go on if this comes next. Text in quotes is no word of the language."""
+    def _accept(self, text: str) -> bool:
+        """Consume the next token if it equals `text`. Quoted strings never match keywords."""
         if self._next == len(self._tokens):
             return False
         kind, found = self._tokens[self._next]
@@ -259,9 +265,9 @@ class Parser:
         self._next += 1
         return True
 
-    def _need(self, text: str) -> None:
-        if not self._take(text):
-            raise FilterError(f"{text!r} is missing")
+    def _expect(self, text: str) -> None:
+        if not self._accept(text):
+            raise FilterError(f"missing {text!r}")
 
 
 def _tokens(text: str) -> Iterator[Token]:
@@ -269,25 +275,25 @@ def _tokens(text: str) -> Iterator[Token]:
     while at < len(text):
         found = _TOKENS.match(text, at)
         if found is None:
-            raise FilterError(f"{text[at:].strip()[:20]!r} is not expected there")
+            raise FilterError(f"unexpected input {text[at:].strip()[:20]!r}")
         assert found.lastgroup is not None
         yield Token(found.lastgroup, found[found.lastgroup])
         at = found.end()
 
 
 def _unquoted(token: Token) -> str:
-    """The value that a token stands for."""
+    """Return the value of a literal token, with quotes removed and escapes resolved."""
     if token.kind == "mark":
-        raise FilterError(f"{token.text!r} is not expected there")
+        raise FilterError(f"unexpected token {token.text!r}")
     if token.kind == "number" or token.text[0] == "`":
         return token.text.strip("`")
 
     def character(found: re.Match[str]) -> str:
         code = found[1] or found[2] or found[3]
         if code is None:
-            return _PLAIN.get(found[4], found[4])
+            return _SIMPLE_ESCAPES.get(found[4], found[4])
         if int(code, 16) > 0x10FFFF:
-            raise FilterError(f"{found[0]} is no character")
+            raise FilterError(f"invalid Unicode escape {found[0]}")
         return chr(int(code, 16))
 
     return _ESCAPES.sub(character, token.text[1:-1])

@@ -1,7 +1,8 @@
-"""Keys and their values: `kv/`, a map of the store that other programs use as well.
+"""The `kv/` and `event/` endpoints.
 
-The last write wins. What needs one order of all writes is refused: a lock that both sides of a
-partition can have is none.
+The key-value store is a last-writer-wins map that other applications can also access. Operations
+that require a total order of writes are rejected: a lock that both sides of a partition can hold
+would provide no mutual exclusion.
 """
 
 from __future__ import annotations
@@ -15,17 +16,17 @@ from uuid import NAMESPACE_OID, UUID, uuid5
 
 import trio
 
-from coterie.agent.consul.blocking_queries import Changes, Found
+from coterie.agent.consul.blocking_queries import ChangeTracker, Result
 from coterie.agent.consul.endpoints import (
-    NO_LOCKS,
-    ConsulQuestion,
+    LOCKS_UNSUPPORTED,
+    ConsulRequest,
     Endpoint,
     Endpoints,
-    Refused,
-    always,
+    RequestError,
     as_bytes,
     as_value,
-    by_name,
+    fixed_names,
+    name_from_path,
 )
 from coterie.crdt import CrdtError, LWWMap, OverLimit
 from coterie.crdt.keys import encode_key
@@ -36,116 +37,116 @@ from coterie.node.errors import NodeClosed
 from coterie.node.node import Node
 from coterie.node.subscriptions import EntryDeleted, EntryPut
 
-MAP = "consul.kv"
-"""The name of the map."""
+KV_MAP_NAME = "consul.kv"
 
-SECTION = section(b"", MAP, LWWMap)
-"""What the keys of its entries begin with in the store."""
+STORE_KEY_PREFIX = section(b"", KV_MAP_NAME, LWWMap)
+"""The prefix of the map's entries in the underlying store."""
 
-VALUE_MAX = 512 * 1024
-"""The most bytes of a value, as in Consul."""
+MAX_VALUE_BYTES = 512 * 1024
+"""Maximum size of a value, as in Consul."""
 
-FLAGS_MAX = 2**64
-"""What flags are below."""
+FLAGS_LIMIT = 2**64
+"""Exclusive upper bound on an entry's flags."""
 
-DELETED_AT_ONCE = 250
-"""The most keys that one batch deletes: it has at most 1 MiB, and a key may have 4 KiB."""
+DELETE_BATCH_SIZE = 250
+"""Maximum number of keys deleted per batch. A batch is limited to 1 MiB and a key to 4 KiB."""
 
-LOCKS = "cas acquire release".split()
-"""The parameters that ask for a lock."""
+LOCK_PARAMS = "cas acquire release".split()
+"""Query parameters that request locking or compare-and-set."""
 
 
 class Keys:
-    def __init__(self, node: Node, changes: Changes) -> None:
+    def __init__(self, node: Node, changes: ChangeTracker) -> None:
         self._node = node
         self._changes = changes
-        self._asked = trio.Event()
+        self._first_read = trio.Event()
 
     def endpoints(self) -> Endpoints:
-        of_map = always(MAP)
+        map_name = fixed_names(KV_MAP_NAME)
         return {
-            "GET kv/": Endpoint(self.get, self._topics, about=of_map),
-            "PUT kv/": Endpoint(self.put, scope="write", about=of_map),
-            "DELETE kv/": Endpoint(self.delete, scope="write", about=of_map),
+            "GET kv/": Endpoint(self.get, self._topics, acl_names=map_name),
+            "PUT kv/": Endpoint(self.put, scope="write", acl_names=map_name),
+            "DELETE kv/": Endpoint(self.delete, scope="write", acl_names=map_name),
         }
 
-    def get(self, question: ConsulQuestion) -> Found:
-        """One entry, all with a prefix, or their keys. It is 404 without a body where there are
-        none.
+    def get(self, request: ConsulRequest) -> Result:
+        """Return one entry, the entries with a prefix, or their keys; an empty 404 if none
+        exist.
         """
-        if _is_plain(question) and not question.name:
-            raise Refused(400, "Missing key name")
-        if not _is_plain(question):
-            found = dict(self._below(question.name))
-        elif (value := self._map.get(question.name)) is not None:
-            found = {question.name: value}
+        if _is_single_key(request) and not request.name:
+            raise RequestError(400, "Missing key name")
+        if not _is_single_key(request):
+            found = dict(self._entries_with_prefix(request.name))
+        elif (value := self._map.get(request.name)) is not None:
+            found = {request.name: value}
         else:
             found = {}
-        if question.params.get("keys") is not None and (found or not question.name):
-            return Found(_cut(list(found), question), lasting=False)
+        if request.params.get("keys") is not None and (found or not request.name):
+            return Result(_truncate_at_separator(list(found), request), cacheable=False)
         if not found:
-            return Found(b"", 404, lasting=False)
+            return Result(b"", 404, cacheable=False)
         index = max(map(self._index, found))
-        if question.has("raw") and _is_plain(question):
-            data, _ = _parts(next(iter(found.values())))
-            return Found(data, index=index, lasting=False, kind="application/octet-stream")
-        return Found([self._row(*each) for each in found.items()], index=index, lasting=False)
+        if request.has("raw") and _is_single_key(request):
+            data, _ = _data_and_flags(next(iter(found.values())))
+            return Result(data, index=index, cacheable=False, kind="application/octet-stream")
+        return Result([self._row(*each) for each in found.items()], index=index, cacheable=False)
 
-    def put(self, question: ConsulQuestion) -> Found:
+    def put(self, request: ConsulRequest) -> Result:
         """Write an entry."""
-        _refuse_locks(question)
-        if not question.name:
-            raise Refused(400, "Missing key name")
-        if len(question.body) > VALUE_MAX:
-            raise Refused(
-                413, f"Value exceeds {VALUE_MAX} byte limit: it has {len(question.body)} bytes"
+        _reject_lock_params(request)
+        if not request.name:
+            raise RequestError(400, "Missing key name")
+        if len(request.body) > MAX_VALUE_BYTES:
+            raise RequestError(
+                413, f"Value exceeds {MAX_VALUE_BYTES} byte limit: got {len(request.body)} bytes"
             )
-        value: Any = as_value(question.body)
-        if question.one("flags"):
-            value = {"value": value, "flags": _flags(question.one("flags"))}
+        value: Any = as_value(request.body)
+        if request.param("flags"):
+            value = {"value": value, "flags": _flags(request.param("flags"))}
         try:
-            self._map.put(question.name, value)
+            self._map.put(request.name, value)
         except OverLimit as error:
-            raise Refused(500, str(error)) from None
+            raise RequestError(500, str(error)) from None
         except ValueError as error:
-            raise Refused(400, str(error)) from None
-        return Found(value=True)
+            raise RequestError(400, str(error)) from None
+        return Result(value=True)
 
-    async def delete(self, question: ConsulQuestion) -> Found:
-        """Delete an entry, or all with a prefix."""
-        _refuse_locks(question)
-        if _is_plain(question) and not question.name:
-            raise Refused(400, "Missing key name")
-        keys = [question.name]
-        if question.params.get("recurse") is not None:
-            keys = [key for key, _ in self._below(question.name)]
-        for first in range(0, len(keys), DELETED_AT_ONCE):
+    async def delete(self, request: ConsulRequest) -> Result:
+        """Delete one entry or, with `?recurse`, all entries with a prefix."""
+        _reject_lock_params(request)
+        if _is_single_key(request) and not request.name:
+            raise RequestError(400, "Missing key name")
+        keys = [request.name]
+        if request.params.get("recurse") is not None:
+            keys = [key for key, _ in self._entries_with_prefix(request.name)]
+        for first in range(0, len(keys), DELETE_BATCH_SIZE):
             with self._node.batch():
-                for key in keys[first : first + DELETED_AT_ONCE]:
+                for key in keys[first : first + DELETE_BATCH_SIZE]:
                     if key in self._map:
                         self._map.delete(key)
             await trio.lowlevel.checkpoint()
-        return Found(value=True)
+        return Result(value=True)
 
     @property
     def _map(self) -> LWWMap:
         try:
-            return self._node.map(MAP)
-        except CrdtError as error:  # another program uses the name
-            raise Refused(500, str(error)) from None
+            return self._node.map(KV_MAP_NAME)
+        except CrdtError as error:
+            # Another application uses the name for a different type.
+            raise RequestError(500, str(error)) from None
 
-    def _below(self, prefix: str) -> Iterator[tuple[str, Any]]:
-        """The entries with a prefix. Those whose keys are bytes are for other programs."""
+    def _entries_with_prefix(self, prefix: str) -> Iterator[tuple[str, Any]]:
+        """Iterate over the entries with `prefix`, skipping bytes keys from other applications."""
         entries = self._map.prefix(prefix) if prefix else self._map.range()
         return ((key, value) for key, value in entries if isinstance(key, str))
 
     def _index(self, key: str) -> int:
-        """The time of the last write of an entry, in microseconds: the same at all members."""
-        entry = inner.peer(self._node).store.entries.get(SECTION + encode_key(key))
+        """Return the entry's last write time in microseconds, which is the same on all members."""
+        entry = inner.peer(self._node).store.entries.get(STORE_KEY_PREFIX + encode_key(key))
         return 1 if entry is None else max(1, entry[0][0] // 1000)
 
     def _row(self, key: str, value: Any) -> dict[str, Any]:
-        (data, flags), index = _parts(value), self._index(key)
+        (data, flags), index = _data_and_flags(value), self._index(key)
         return {
             "LockIndex": 0,
             "Key": key,
@@ -155,128 +156,132 @@ class Keys:
             "ModifyIndex": index,
         }
 
-    # Waiting for changes.
+    # Blocking queries.
 
-    def _topics(self, question: ConsulQuestion) -> tuple[str, ...]:
-        self._asked.set()
-        return ("keys",) if not _is_plain(question) else (f"key/{question.name}",)
+    def _topics(self, request: ConsulRequest) -> tuple[str, ...]:
+        self._first_read.set()
+        return ("keys",) if not _is_single_key(request) else (f"key/{request.name}",)
 
     async def follow(self) -> None:
-        """Note changes from the first question on: writes take a little longer then."""
-        await self._asked.wait()
+        """Record key changes. Watching slows down writes, so it starts with the first read."""
+        await self._first_read.wait()
         with suppress(NodeClosed):
-            async for change in self._node.watch(MAP):
+            async for change in self._node.watch(KV_MAP_NAME):
                 if not isinstance(change, EntryPut | EntryDeleted):
-                    self._changes.note_all()
-                elif change.name == MAP:
-                    self._changes.note("keys")
-                    self._changes.note(f"key/{change.key!s}")
+                    self._changes.record_all()
+                elif change.name == KV_MAP_NAME:
+                    self._changes.record("keys")
+                    self._changes.record(f"key/{change.key!s}")
 
 
-def _refuse_locks(question: ConsulQuestion) -> None:
-    if any(name in question.params for name in LOCKS):
-        raise Refused(501, NO_LOCKS)
+def _reject_lock_params(request: ConsulRequest) -> None:
+    if any(name in request.params for name in LOCK_PARAMS):
+        raise RequestError(501, LOCKS_UNSUPPORTED)
 
 
-def _is_plain(question: ConsulQuestion) -> bool:
-    """Whether it is about one key alone."""
-    return not {"recurse", "keys"} & question.params.keys()
+def _is_single_key(request: ConsulRequest) -> bool:
+    """Return whether the request addresses a single key rather than a prefix."""
+    return not {"recurse", "keys"} & request.params.keys()
 
 
-def _cut(keys: list[str], question: ConsulQuestion) -> list[str]:
-    """The keys up to the next separator after the prefix, each once."""
-    separator = question.one("separator") or question.one("seperator")  # as older clients have it
+def _truncate_at_separator(keys: list[str], request: ConsulRequest) -> list[str]:
+    """Truncate each key after the first separator that follows the prefix, and deduplicate."""
+    # Older clients misspell the parameter.
+    separator = request.param("separator") or request.param("seperator")
     if not separator:
         return keys
-    cut: dict[str, None] = {}
+    truncated: dict[str, None] = {}
     for key in keys:
-        at = key.find(separator, len(question.name))
-        cut[key if at < 0 else key[: at + len(separator)]] = None
-    return list(cut)
+        at = key.find(separator, len(request.name))
+        truncated[key if at < 0 else key[: at + len(separator)]] = None
+    return list(truncated)
 
 
 def _flags(text: str) -> int:
-    if not text.isdecimal() or int(text) >= FLAGS_MAX:
-        raise Refused(400, f"flags are a number of 64 bits, not {text!r}")
+    if not text.isdecimal() or int(text) >= FLAGS_LIMIT:
+        raise RequestError(400, f"flags must be an unsigned 64-bit integer, got {text!r}")
     return int(text)
 
 
-def _parts(value: Any) -> tuple[bytes, int]:
-    """The bytes and the flags of an entry, whoever wrote it."""
+def _data_and_flags(value: Any) -> tuple[bytes, int]:
+    """Return the bytes and flags of an entry, including entries not written through this API."""
     if isinstance(value, dict) and value.keys() == {"value", "flags"}:
         flags = value["flags"]
-        if type(flags) is int and 0 <= flags < FLAGS_MAX:
+        if type(flags) is int and 0 <= flags < FLAGS_LIMIT:
             return as_bytes(value["value"]), flags
     return as_bytes(value), 0
 
 
-EVENTS_KEPT = 256
-"""The latest events that are listed, as in Consul."""
+MAX_LISTED_EVENTS = 256
+"""Number of recent events to retain, as in Consul."""
 
-SENDING_SECONDS = 5.0
-"""Seconds that an event may take to be under way."""
+FIRE_TIMEOUT_SECONDS = 5.0
+"""Maximum time to wait for an event to be sent."""
 
 
 class Events:
-    """Events for all members: `event/`. They are broadcasts, so `coterie event` shows and sends the
-    same.
-    """
+    """The `event/` endpoints. Events are ordinary broadcasts, shared with `coterie event`."""
 
-    def __init__(self, node: Node, changes: Changes) -> None:
+    def __init__(self, node: Node, changes: ChangeTracker) -> None:
         self._node = node
         self._changes = changes
-        self._latest: deque[UserEvent] = deque(maxlen=EVENTS_KEPT)
+        self._latest: deque[UserEvent] = deque(maxlen=MAX_LISTED_EVENTS)
 
     def endpoints(self) -> Endpoints:
-        def named(question: ConsulQuestion) -> tuple[str, ...]:
-            return (question.one("name"),)
+        def named(request: ConsulRequest) -> tuple[str, ...]:
+            return (request.param("name"),)
 
         return {
-            "PUT event/fire/": Endpoint(self.fire, scope="write", about=by_name),
-            "GET event/list": Endpoint(self.list, always("events"), about=named),
+            "PUT event/fire/": Endpoint(self.fire, scope="write", acl_names=name_from_path),
+            "GET event/list": Endpoint(self.list, fixed_names("events"), acl_names=named),
         }
 
-    async def fire(self, question: ConsulQuestion) -> Found:
+    async def fire(self, request: ConsulRequest) -> Result:
         """Send an event to all members."""
-        if any(question.one(name) for name in ("node", "service", "tag")):
-            raise Refused(501, "An event goes to all members: node, service and tag select none.")
-        reader, payload = self._node.broadcasts(question.name or None), as_value(question.body)
-        with trio.move_on_after(SENDING_SECONDS):
+        if any(request.param(name) for name in ("node", "service", "tag")):
+            raise RequestError(
+                501, "Events go to all members; node, service and tag are unsupported."
+            )
+        subscription, payload = self._node.broadcasts(request.name or None), as_value(request.body)
+        with trio.move_on_after(FIRE_TIMEOUT_SECONDS):
             try:
-                await self._node.broadcast(question.name, payload)
+                await self._node.broadcast(request.name, payload)
             except (TypeError, ValueError) as error:
-                raise Refused(400, str(error)) from None
-            async for event in reader:  # this member gets it too, with its number
+                raise RequestError(400, str(error)) from None
+            # The event ID depends on the sequence number, so wait for the local delivery.
+            async for event in subscription:
                 if not isinstance(event, UserEvent) or event.origin != self._node.name:
                     continue
-                if event.payload == payload:  # another client may fire at the same time
-                    return Found(_row(event))
-        raise Refused(500, "the event could not be sent in time: too many are under way")
+                # Another client may be firing an event at the same time.
+                if event.payload == payload:
+                    return Result(_row(event))
+        raise RequestError(500, "timed out sending the event: too many events are in flight")
 
-    def list(self, question: ConsulQuestion) -> Found:
-        """The latest events, the oldest first."""
-        name = question.one("name")
+    def list(self, request: ConsulRequest) -> Result:
+        """List the recent events, oldest first."""
+        name = request.param("name")
         found = [_row(each) for each in self._latest if name in ("", each.topic)]
-        return Found(found, index=_index(found[-1]["ID"]) if found else 1, exact=True)
+        return Result(found, index=_index(found[-1]["ID"]) if found else 1, exact=True)
 
     async def follow(self) -> None:
-        """Keep the latest events."""
+        """Collect broadcasts into the list of recent events until cancelled."""
         async for event in self._node.broadcasts():
             if isinstance(event, UserEvent):
                 self._latest.append(event)
-                self._changes.note("events")
+                self._changes.record("events")
 
 
 def _index(id_: str) -> int:
-    """The index of a list that ends with this event: both halves of its id, combined. By it clients
-    know which events they have had. It does not rise with time.
+    """Derive the list index from the ID of the last event by XORing its two halves.
+
+    Clients use the index to identify the last event they have seen. It is not monotonic.
     """
     number = UUID(id_).int
     return (number >> 64) ^ (number % 2**64) or 1
 
 
 def _row(event: UserEvent) -> dict[str, Any]:
-    """An event. Its id is the same at all members."""
+    """Serialize an event. Every member derives the same ID."""
     payload = b"" if event.payload is None else as_bytes(event.payload)
     return {
         "ID": str(uuid5(NAMESPACE_OID, f"{event.origin}/{event.boot}/{event.sequence}")),

@@ -1,7 +1,7 @@
-"""Instances and members in the shapes that Consul's clients read.
+"""Serializes members, service instances and checks in Consul's JSON formats.
 
-Every name here is one that Consul sends, and on which some client may depend. A member is a *node*
-to them, and its failure a check of the node, `serfHealth`, beside the checks of its services.
+Every field is one that Consul sends and that some client may depend on. A member appears as a
+Consul *node*, and its liveness as the node check `serfHealth`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from uuid import UUID
 
-from coterie.agent.consul.blocking_queries import CHANGED, Printed
+from coterie.agent.consul.blocking_queries import RESPONSE_INDEX, CheckOutput
 from coterie.gossip import Address, Member
 from coterie.gossip.coordinates import Coordinate
 from coterie.node.discovery.instances import CheckState, Instance
@@ -19,28 +19,29 @@ from coterie.node.service_definitions import STATUSES
 Row = dict[str, Any]
 
 WARNING_WEIGHT = 1
-"""The weight of an instance while one of its checks warns, as Consul has it by default."""
+"""The weight of an instance that has a check in the warning state; Consul's default."""
 
-STATES = {"alive": 1, "suspect": 1, "left": 3, "failed": 4}
-"""The states of members as numbers, as Serf has them: others than these are not reached for long.
-"""
+SERF_STATUS_CODES = {"alive": 1, "suspect": 1, "left": 3, "failed": 4}
+"""Serf's numeric code for each member state. Serf's other states are only transient."""
 
 
-def runs(member: Member) -> bool:
-    """Whether a member is taken to run: a suspect is, until its time to refute is up."""
+def is_live(member: Member) -> bool:
+    """Return whether `member` is presumed running. A suspect is live until it is declared
+    failed.
+    """
     return member.state in ("alive", "suspect")
 
 
-INDEXES = {"CreateIndex": CHANGED, "ModifyIndex": CHANGED}
+INDEXES = {"CreateIndex": RESPONSE_INDEX, "ModifyIndex": RESPONSE_INDEX}
 
 
 def node_id(member: Member) -> str:
-    """The id of a member, in the form of a UUID."""
+    """Return the member's ID formatted as a UUID."""
     return str(UUID(member.id))
 
 
 def node(member: Member, datacenter: str) -> Row:
-    """A member as a node."""
+    """Serialize a member as a Consul node."""
     host, family = member.address.host, "ipv6" if ":" in member.address.host else "ipv4"
     return {
         "ID": node_id(member),
@@ -56,7 +57,7 @@ def node(member: Member, datacenter: str) -> Row:
 
 
 def service(instance: Instance) -> Row:
-    """An instance."""
+    """Serialize a service instance."""
     return {
         "ID": instance.id,
         "Service": instance.name,
@@ -75,14 +76,14 @@ def service(instance: Instance) -> Row:
 
 
 def check(node: str, state: CheckState, instance: Instance | None = None) -> Row:
-    """A check of a node, or of one of its instances."""
+    """Serialize a check of `instance`, or of the node if `instance` is None."""
     return {
         "Node": node,
         "CheckID": state.id,
         "Name": state.name,
         "Status": state.status,
         "Notes": state.notes,
-        "Output": Printed(state.output),
+        "Output": CheckOutput(state.output),
         "ServiceID": "" if instance is None else instance.id,
         "ServiceName": "" if instance is None else instance.name,
         "ServiceTags": [] if instance is None else list(instance.tags),
@@ -93,9 +94,9 @@ def check(node: str, state: CheckState, instance: Instance | None = None) -> Row
 
 
 def node_check(member: Member) -> Row:
-    """Whether a member runs."""
+    """Return the `serfHealth` check, which reports whether `member` is live."""
     status, output = ("passing", "Agent alive and reachable")
-    if not runs(member):
+    if not is_live(member):
         status, output = ("critical", "Agent not live or unreachable")
     state = CheckState(
         id="serfHealth", name="Serf Health Status", kind="", status=status, output=output
@@ -104,18 +105,18 @@ def node_check(member: Member) -> Row:
 
 
 def machine_checks(node: str, states: Sequence[CheckState]) -> list[Row]:
-    """The checks of a member's machine, which have no service."""
+    """Serialize a member's host-level checks, which belong to no service."""
     return [check(node, state) for state in states]
 
 
 def all_checks(instance: Instance) -> list[Row]:
-    """The checks that tell whether an instance takes requests, but for `serfHealth`."""
-    its_machine = machine_checks(instance.member.name, instance.machine_checks)
-    return [*its_machine, *service_checks(instance)]
+    """Serialize every check that affects the health of `instance`, except `serfHealth`."""
+    host_checks = machine_checks(instance.member.name, instance.machine_checks)
+    return [*host_checks, *service_checks(instance)]
 
 
 def service_checks(instance: Instance) -> list[Row]:
-    """The checks of an instance, and its maintenance, which is a critical one."""
+    """Serialize the instance's own checks. Maintenance mode appears as a critical check."""
     states = list(instance.checks)
     if instance.maintenance is not None:
         maintenance = CheckState(
@@ -130,7 +131,7 @@ def service_checks(instance: Instance) -> list[Row]:
 
 
 def entry(instance: Instance, datacenter: str) -> Row:
-    """An instance with its node and all checks."""
+    """Serialize an instance with its node and checks, for `health/service/`."""
     return {
         "Node": node(instance.member, datacenter),
         "Service": service(instance),
@@ -139,59 +140,59 @@ def entry(instance: Instance, datacenter: str) -> Row:
 
 
 def flat(instance: Instance, datacenter: str) -> Row:
-    """An instance with its node in one row, as the catalog has it."""
-    its_node, its_service = node(instance.member, datacenter), service(instance)
+    """Serialize an instance and its node as one flat row, for `catalog/service/`."""
+    node_row, service_row = node(instance.member, datacenter), service(instance)
     return {
-        "ID": its_node["ID"],
-        "Node": its_node["Node"],
-        "Address": its_node["Address"],
+        "ID": node_row["ID"],
+        "Node": node_row["Node"],
+        "Address": node_row["Address"],
         "Datacenter": datacenter,
-        "TaggedAddresses": its_node["TaggedAddresses"],
-        "NodeMeta": its_node["Meta"],
+        "TaggedAddresses": node_row["TaggedAddresses"],
+        "NodeMeta": node_row["Meta"],
         "ServiceKind": "",
-        "ServiceID": its_service["ID"],
-        "ServiceName": its_service["Service"],
-        "ServiceTags": its_service["Tags"],
-        "ServiceAddress": its_service["Address"],
+        "ServiceID": service_row["ID"],
+        "ServiceName": service_row["Service"],
+        "ServiceTags": service_row["Tags"],
+        "ServiceAddress": service_row["Address"],
         "ServiceTaggedAddresses": {},
-        "ServiceMeta": its_service["Meta"],
-        "ServicePort": its_service["Port"],
-        "ServiceWeights": its_service["Weights"],
+        "ServiceMeta": service_row["Meta"],
+        "ServicePort": service_row["Port"],
+        "ServiceWeights": service_row["Weights"],
         "ServiceEnableTagOverride": False,
         "ServiceProxy": {},
-        "ServiceConnect": its_service["Connect"],
+        "ServiceConnect": service_row["Connect"],
         **INDEXES,
     }
 
 
 def member(known: Member, datacenter: str) -> Row:
-    """A member as Serf lists it, with the tags that Consul's agents have."""
+    """Serialize a member in Serf's format, adding the tags that Consul agents have."""
     return {
         "Name": known.name,
         "Addr": known.address.host,
         "Port": known.address.port,
         "Tags": {"role": "node", "dc": datacenter, "id": node_id(known), **known.tags},
-        "Status": STATES[known.state],
+        "Status": SERF_STATUS_CODES[known.state],
     }
 
 
-def coordinate(member: str, its: Coordinate) -> Row:
-    """Where a member is in the space of round trips, which Serf has as well."""
-    place = {"Vec": [*its.place], "Error": its.error}
-    place |= {"Adjustment": its.adjustment, "Height": its.height}
-    return {"Node": member, "Segment": "", "Coord": place}
+def coordinate(member: str, coord: Coordinate) -> Row:
+    """Serialize a member's network coordinate in Serf's format."""
+    fields = {"Vec": [*coord.place], "Error": coord.error}
+    fields |= {"Adjustment": coord.adjustment, "Height": coord.height}
+    return {"Node": member, "Segment": "", "Coord": fields}
 
 
 def worst(checks: Sequence[Row]) -> str:
-    """The worst state of some checks; passing without any."""
+    """Return the worst status among `checks`, or "passing" if there are none."""
     return max((check["Status"] for check in checks), key=STATUSES.index, default="passing")
 
 
-_SOMEWHERE = Member("", "0" * 32, Address("127.0.0.1", 0), "alive", 0, {}, None)
-_SOMETHING = Instance(
+_EXAMPLE_MEMBER = Member("", "0" * 32, Address("127.0.0.1", 0), "alive", 0, {}, None)
+_EXAMPLE_INSTANCE = Instance(
     id="",
     name="",
-    member=_SOMEWHERE,
+    member=_EXAMPLE_MEMBER,
     address="",
     port=0,
     checks=(CheckState(id="", name="", kind="", status="passing"),),
@@ -199,14 +200,14 @@ _SOMETHING = Instance(
 
 
 def _example(row: Row) -> Row:
-    """A row as a filter needs it: maps that may have any key are empty, and no index is a field."""
-    kept = {key: value for key, value in row.items() if value is not CHANGED}
+    """Turn `row` into a sample for filters by emptying free-form maps and removing the indexes."""
+    kept = {key: value for key, value in row.items() if value is not RESPONSE_INDEX}
     return kept | ({"TaggedAddresses": {}} if "TaggedAddresses" in kept else {})
 
 
-NODE = _example(node(_SOMEWHERE, ""))
-SERVICE = _example(service(_SOMETHING))
-CHECK = _example(node_check(_SOMEWHERE))
+NODE = _example(node(_EXAMPLE_MEMBER, ""))
+SERVICE = _example(service(_EXAMPLE_INSTANCE))
+CHECK = _example(node_check(_EXAMPLE_MEMBER))
 ENTRY: Mapping[str, Any] = {"Node": NODE, "Service": SERVICE, "Checks": [CHECK]}
-FLAT = _example(flat(_SOMETHING, ""))
-"""Of each kind of row one as an example, by which a filter knows the fields and their types."""
+FLAT = _example(flat(_EXAMPLE_INSTANCE, ""))
+"""A sample of each row type, from which filters learn the fields and their types."""

@@ -1,1 +1,1 @@
-"""Services as names in DNS."""
+"""Service discovery over DNS."""

@@ -1,9 +1,11 @@
-"""From a DNS message to its answer.
+"""Builds and caches the responses to DNS messages.
 
-Clients take the first record, and many take no more than fit a datagram. So each record comes first
-as often as any other, and an answer that lacks some says so.
+Clients use the first record, and many accept only as many records as fit in a datagram. Responses
+are therefore rotated so that each record comes first equally often, and an incomplete response has
+the truncation flag set.
 
-Reference: RFC 1035; 2181, section 9 (truncation); 2308 (negative answers); 6891 (EDNS).
+References: RFC 1035; RFC 2181, section 9 (truncation); RFC 2308 (negative answers); RFC 6891
+(EDNS).
 """
 
 from __future__ import annotations
@@ -24,96 +26,108 @@ from dns.rdata import Rdata
 from dns.rdatatype import RdataType
 from dns.rrset import RRset
 
-from coterie.agent.dns.zone import ORIGIN, NoSuchName, OtherZone, Zone, address_of
+from coterie.agent.dns.zone import (
+    ORIGIN,
+    NameNotFoundError,
+    NotAuthoritativeError,
+    Zone,
+    srv_additional_record,
+)
 from coterie.node.errors import NodeError
 from coterie.node.log_events import log_event
 
 log = logging.getLogger("coterie.dns")
 
-DATAGRAM = 512
-"""The most bytes of an answer over UDP, for clients that do not say how many they take."""
+DEFAULT_UDP_BYTES = 512
+"""Maximum size of a UDP response if the client advertises no EDNS payload size."""
 
-DATAGRAM_MAX = 8192
-"""The most bytes, whatever they say. Load balancers are usually told to take so many. The sender of
-a question may be forged, and its answer would go elsewhere.
+MAX_UDP_BYTES = 8192
+"""Upper limit on the advertised payload size, and the usual setting of load balancers. It bounds
+the traffic that a query with a spoofed source address can direct at another host.
 """
 
-RECORD_MIN = 16
-"""The least bytes of a record: those that cannot fit need not be made."""
+MIN_RECORD_BYTES = 16
+"""Minimum size of an encoded record. Used to avoid building records that cannot fit."""
 
-TEXTS_MAX = 4096
-"""The most texts that are made before all are dropped: 32 MiB where each is as long as can be. A
-question about a thousand instances has a thousand."""
+MAX_CACHED_ENCODINGS = 4096
+"""Number of encoded responses at which the cache is cleared; at most 32 MiB. A query for a service
+with 1,000 instances has 1,000 encodings, one per rotation.
+"""
 
-HEADER = 12
-"""The bytes of the header of a message."""
+HEADER_BYTES = 12
 
-OPTIONS = b"\0\0\x29"
-"""The beginning of the record with the options of a question (RFC 6891): no name, and its type."""
+OPT_RECORD_PREFIX = b"\0\0\x29"
+"""The start of an EDNS OPT record (RFC 6891): an empty name followed by the record type."""
 
 
 class Responder:
-    """Answers the messages to one agent."""
+    """Responds to an agent's DNS queries and caches the UDP responses."""
 
-    def __init__(self, zone: Zone, ready: Callable[[], bool], behind: Callable[[], bool]) -> None:
-        """`ready` tells whether there are answers already, and `behind` whether there are changes
-        of which `changed` has not been told yet.
+    def __init__(self, zone: Zone, ready: Callable[[], bool], is_stale: Callable[[], bool]) -> None:
+        """Create a responder for `zone`.
+
+        `ready` returns whether the agent can serve queries yet. `is_stale` returns whether there
+        are changes for which `invalidate` has not been called yet.
         """
         self._zone = zone
         self._ready = ready
-        self._behind = behind
-        self._kept: dict[bytes, Answer] = {}
-        """By the essence of the question."""
-        self._texts = 0
-        """How many texts were made for them, and perhaps dropped since."""
+        self._is_stale = is_stale
+        self._cache: dict[bytes, Answer] = {}
+        """Answers keyed by `_cache_key`."""
+        self._encoding_count = 0
+        """Number of encodings built since the last full reset, including discarded ones."""
 
-    def changed(self) -> None:
-        """A service or a member has changed. Answers that are about some services alone stay: their
-        stamps tell whether these have changed.
+    def invalidate(self) -> None:
+        """Drop cached answers after a service or member has changed.
+
+        Answers that depend only on specific services are kept, because their stamps are checked on
+        every use.
         """
-        self._kept = {essence: each for essence, each in self._kept.items() if each.stamps}
-        self._zone.changed()
+        self._cache = {cache_key: each for cache_key, each in self._cache.items() if each.stamps}
+        self._zone.invalidate()
 
-    def datagram(self, data: bytes) -> bytes | None:
-        """The answer to a datagram; None for what is no question."""
-        self._catch_up()
-        essence, end = _essence(data)
-        answer = self._kept.get(essence)
-        if answer is None or not self._is_right(answer):
-            answer = self._answer(data, 0)
+    def respond_udp(self, data: bytes) -> bytes | None:
+        """Return the response to a UDP query, or None if `data` is not a query."""
+        self._invalidate_if_stale()
+        cache_key, end = _cache_key(data)
+        answer = self._cache.get(cache_key)
+        if answer is None or not self._is_current(answer):
+            answer = self._resolve(data, 0)
             if answer is None:
                 return None
-            if essence:
-                self._kept[essence] = answer
-        known = answer.texts
-        text = answer.any()
-        self._texts += answer.texts - known
-        if self._texts >= TEXTS_MAX:
-            self._kept, self._texts = {}, 0
-        if not essence:
-            return data[:2] + text
-        return data[:2] + text[: HEADER - 2] + data[HEADER:end] + text[end - 2 :]
+            if cache_key:
+                self._cache[cache_key] = answer
+        previous_count = answer.encoding_count
+        encoded = answer.random_rotation()
+        self._encoding_count += answer.encoding_count - previous_count
+        if self._encoding_count >= MAX_CACHED_ENCODINGS:
+            self._cache, self._encoding_count = {}, 0
+        if not cache_key:
+            return data[:2] + encoded
+        # Echo the client's ID and its question, whose letter case may differ from the cached one.
+        return data[:2] + encoded[: HEADER_BYTES - 2] + data[HEADER_BYTES:end] + encoded[end - 2 :]
 
-    def message(self, data: bytes) -> bytes | None:
-        """The answer to a message over TCP, with all records that 64 KiB can have."""
-        self._catch_up()
-        answer = self._answer(data, 65535)
-        return None if answer is None else data[:2] + answer.any()
+    def respond_tcp(self, data: bytes) -> bytes | None:
+        """Return the response to a TCP query, with as many records as fit in 64 KiB."""
+        self._invalidate_if_stale()
+        answer = self._resolve(data, 65535)
+        return None if answer is None else data[:2] + answer.random_rotation()
 
-    def _is_right(self, answer: Answer) -> bool:
-        """Whether the services that an answer is about are as they were."""
+    def _is_current(self, answer: Answer) -> bool:
+        """Return whether the services that `answer` depends on are unchanged."""
         try:
             return answer.stamps == self._zone.stamps(answer.stamps)
-        except NodeError:  # it leaves
+        except NodeError:  # The node is leaving.
             return False
 
-    def _catch_up(self) -> None:
-        if self._behind():
-            self.changed()
+    def _invalidate_if_stale(self) -> None:
+        if self._is_stale():
+            self.invalidate()
 
-    def _answer(self, data: bytes, size: int) -> Answer | None:
-        if len(data) < HEADER or data[2] & 0x80:
-            return None  # two servers that answer answers would never end
+    def _resolve(self, data: bytes, size: int) -> Answer | None:
+        if len(data) < HEADER_BYTES or data[2] & 0x80:
+            # Never reply to a response, or two servers could reply to each other forever.
+            return None
         try:
             query = dns.message.from_wire(data)
         except dns.exception.DNSException:
@@ -121,9 +135,9 @@ class Responder:
             query.flags = dns.flags.from_text("RD") if data[2] & 1 else dns.flags.Flag(0)
             response = dns.message.make_response(query)
             response.set_rcode(dns.rcode.FORMERR)
-            return Answer(response, ORIGIN, [], size or DATAGRAM, {})
-        size = size or min(max(query.payload, DATAGRAM), DATAGRAM_MAX)
-        response = dns.message.make_response(query, our_payload=DATAGRAM_MAX)
+            return Answer(response, ORIGIN, [], size or DEFAULT_UDP_BYTES, {})
+        size = size or min(max(query.payload, DEFAULT_UDP_BYTES), MAX_UDP_BYTES)
+        response = dns.message.make_response(query, our_payload=MAX_UDP_BYTES)
         name, records, stamps = ORIGIN, list[Rdata](), dict[str, int]()
         if query.opcode() != dns.opcode.QUERY:
             response.set_rcode(dns.rcode.NOTIMP)
@@ -138,38 +152,40 @@ class Responder:
             try:
                 records = self._zone.find(name, query.question[0].rdtype)
                 response.flags |= dns.flags.AA
-            except NoSuchName:
+            except NameNotFoundError:
                 response.flags |= dns.flags.AA
                 response.set_rcode(dns.rcode.NXDOMAIN)
-            except OtherZone:
+            except NotAuthoritativeError:
                 response.set_rcode(dns.rcode.REFUSED)
-            except NodeError:  # it leaves
+            except NodeError:  # The node is leaving.
                 response.set_rcode(dns.rcode.SERVFAIL)
             except Exception:
                 log.exception(
-                    "the DNS question %s was not answered",
+                    "failed to answer DNS query %s",
                     query.question[0],
                     extra=log_event("dns.question_failed", "question"),
                 )
                 response.set_rcode(dns.rcode.SERVFAIL)
         if response.flags & dns.flags.AA:
-            stamps = self._zone.stamps(self._zone.asked)
+            stamps = self._zone.stamps(self._zone.dependencies)
             if not records:
                 response.authority = _section([(ORIGIN, self._zone.authority)])
         return Answer(response, name, records, size, stamps)
 
 
-def _essence(data: bytes) -> tuple[bytes, int]:
-    """What the answer to a plain question depends on, and where the question ends: not on its id,
-    on the case of its letters, which some resolvers draw, or on options like cookies. Empty for any
-    other message.
+def _cache_key(data: bytes) -> tuple[bytes, int]:
+    """Return the cache key of a simple query and the offset at which its question ends.
+
+    The key excludes the message ID, EDNS options such as cookies, and the letter case of the name,
+    which some resolvers randomize. Any other kind of message gets an empty key.
     """
-    end = HEADER
+    end = HEADER_BYTES
     while end < len(data) and 0 < data[end] < 64:
         end += 1 + data[end]
-    name, end = data[HEADER:end], end + 5  # an empty label, the type and the class
+    # The question ends with the root label, the type and the class, which take five bytes.
+    name, end = data[HEADER_BYTES:end], end + 5
     counts, rest = data[4:12], data[end:]
-    has_options = counts == b"\0\1\0\0\0\0\0\1" and rest[:3] == OPTIONS
+    has_options = counts == b"\0\1\0\0\0\0\0\1" and rest[:3] == OPT_RECORD_PREFIX
     if has_options:
         is_plain = len(rest) == 11 + int.from_bytes(rest[9:11])
     else:
@@ -180,7 +196,7 @@ def _essence(data: bytes) -> tuple[bytes, int]:
 
 
 class Answer:
-    """All answers to one question: with each record as the first one."""
+    """The answer to a query, encoded lazily in one rotation per record."""
 
     def __init__(
         self,
@@ -190,51 +206,55 @@ class Answer:
         size: int,
         stamps: dict[str, int],
     ) -> None:
-        """`stamps` are those of the services that it is about: none where anything else counts."""
+        """Create an answer from `records`, which are shuffled in place.
+
+        `stamps` holds the versions of the services that the answer depends on. It is empty if the
+        answer depends on anything else.
+        """
         shuffle(records)
         self.stamps = stamps
         self._response = response
         self._name = name
         self._records = records
         self._size = size
-        self._made: dict[int, bytes] = {}
+        self._encodings: dict[int, bytes] = {}
         self._sets: dict[int, tuple[RRset, RRset | None]] = {}
-        """By its place, each record as it is sent, and the address that goes with it."""
+        """Each record's RRset and additional address, keyed by its index."""
 
     @property
-    def texts(self) -> int:
-        """How many of them were made."""
-        return len(self._made)
+    def encoding_count(self) -> int:
+        """The number of rotations encoded so far."""
+        return len(self._encodings)
 
-    def any(self) -> bytes:
-        """One of them, without its id."""
+    def random_rotation(self) -> bytes:
+        """Return an encoded response that starts with a random record, without the message ID."""
         first = randrange(max(1, len(self._records)))
-        made = self._made.get(first)
-        if made is None:
-            made = self._made[first] = self._beginning_with(first)
-        return made
+        cached = self._encodings.get(first)
+        if cached is None:
+            cached = self._encodings[first] = self._encode_rotation(first)
+        return cached
 
-    def _beginning_with(self, first: int) -> bytes:
-        number = min(len(self._records), self._size // RECORD_MIN + 1)
-        sets = [self._set((first + at) % len(self._records)) for at in range(number)]
+    def _encode_rotation(self, first: int) -> bytes:
+        number = min(len(self._records), self._size // MIN_RECORD_BYTES + 1)
+        sets = [self._rrsets_at((first + index) % len(self._records)) for index in range(number)]
         response = self._response
         response.answer = [record for record, _ in sets]
-        # One address for each SRV record, also where several instances have the same: HAProxy
-        # reaches only as many of them as there are addresses.
+        # Include one address per SRV record, even if instances share an address. HAProxy only
+        # reaches as many instances as there are addresses.
         response.additional = [address for _, address in sets if address is not None]
         return response.to_wire(max_size=self._size, prefer_truncation=True)[2:]
 
-    def _set(self, at: int) -> tuple[RRset, RRset | None]:
-        """A record and its address, which are made once for all answers."""
-        made = self._sets.get(at)
-        if made is None:
-            data = self._records[at]
-            found = address_of(data) if data.rdtype == RdataType.SRV else None
+    def _rrsets_at(self, index: int) -> tuple[RRset, RRset | None]:
+        """Return the record at `index` and its additional address, shared by all rotations."""
+        cached = self._sets.get(index)
+        if cached is None:
+            data = self._records[index]
+            found = srv_additional_record(data) if data.rdtype == RdataType.SRV else None
             record, *address = _section([(self._name, data), *([found] if found else [])])
-            made = self._sets[at] = record, next(iter(address), None)
-        return made
+            cached = self._sets[index] = record, next(iter(address), None)
+        return cached
 
 
 def _section(records: Iterable[tuple[Name, Rdata]]) -> list[dns.rrset.RRset]:
-    """The records, each by itself, so that they stay in this order and are cut one by one."""
+    """Wrap each record in its own RRset, to keep the order and allow truncation per record."""
     return [dns.rrset.from_rdata(name, 0, data) for name, data in records]

@@ -1,4 +1,4 @@
-"""Answers DNS questions over UDP and TCP."""
+"""Serves DNS over UDP and TCP."""
 
 from __future__ import annotations
 
@@ -18,29 +18,28 @@ from coterie.node.node import Node
 
 log = logging.getLogger("coterie.dns")
 
-QUESTION_SHOWN = 300
-"""The most bytes of a question in the log."""
+MAX_LOGGED_QUERY_BYTES = 300
 
-QUERY_MAX = 4096
-"""The most bytes of a question: they have a name of 255 and some options."""
+MAX_QUERY_BYTES = 4096
+"""Maximum size of a query, which holds a name of up to 255 bytes and a few options."""
 
-AT_A_TIME = 32
-"""Datagrams that are answered before other tasks run: a flood of questions delays no probe."""
+UDP_BATCH_SIZE = 32
+"""Datagrams to handle before yielding, so that a flood of queries cannot delay probes."""
 
-CONNECTIONS_MAX = 64
-"""The most TCP connections; others wait."""
+MAX_TCP_CONNECTIONS = 64
+"""Maximum number of concurrent TCP connections. Further connections wait in the backlog."""
 
-IDLE_SECONDS = 10.0
-"""Seconds after which a connection without a question is closed (RFC 7766: a few)."""
+IDLE_TIMEOUT_SECONDS = 10.0
+"""Time after which an idle connection is closed. RFC 7766 recommends a few seconds."""
 
-SHORTAGE_SECONDS = 0.1
-"""Seconds after which a connection that could not be accepted is tried again."""
+ACCEPT_RETRY_SECONDS = 0.1
+"""Delay before retrying a failed `accept`."""
 
-ANCILLARY_MAX = 64
-"""The most bytes of what the kernel tells of a datagram."""
+MAX_ANCILLARY_BYTES = 64
+"""Buffer size for a datagram's ancillary data."""
 
 IP_PKTINFO = 8 if sys.platform == "linux" else 26
-"""Has the kernel tell to which of its IPv4 addresses a datagram came; Python does not name it."""
+"""The socket option that reports a datagram's IPv4 destination. Python does not define it."""
 
 
 async def serve(
@@ -50,39 +49,39 @@ async def serve(
     node: Node,
     ready: trio.Event,
 ) -> None:
-    """Answer for ever; until `ready` is set, that there is no answer yet."""
+    """Serve DNS until cancelled. Queries get SERVFAIL until `ready` is set."""
     services = inner.peer(node).services
-    answers = Responder(Zone(node, datacenter), ready.is_set, lambda: services.is_stale)
+    responder = Responder(Zone(node, datacenter), ready.is_set, lambda: services.is_stale)
 
-    async def begin() -> None:
+    async def invalidate_when_ready() -> None:
         await ready.wait()
-        answers.changed()
+        responder.invalidate()
 
     async def follow_members() -> None:
         async for _ in node.events():
-            answers.changed()
+            responder.invalidate()
 
-    unfollow = node.services.follow(lambda _: answers.changed())
+    unfollow = node.services.follow(lambda _: responder.invalidate())
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(begin)
+            nursery.start_soon(invalidate_when_ready)
             nursery.start_soon(follow_members)
-            nursery.start_soon(_answer_datagrams, datagrams, _guarded(answers.datagram))
-            nursery.start_soon(_accept, listener, _guarded(answers.message))
+            nursery.start_soon(_serve_udp, datagrams, _guarded(responder.respond_udp))
+            nursery.start_soon(_serve_tcp, listener, _guarded(responder.respond_tcp))
     finally:
         unfollow()
 
 
-def _guarded(answer: Callable[[bytes], bytes | None]) -> Callable[[bytes], bytes | None]:
-    """The same, where an error costs the answer to one question, and not those to others."""
+def _guarded(respond: Callable[[bytes], bytes | None]) -> Callable[[bytes], bytes | None]:
+    """Wrap `respond` so that an exception drops one response instead of stopping the server."""
 
     def guarded(data: bytes) -> bytes | None:
         try:
-            return answer(data)
+            return respond(data)
         except Exception:
             log.exception(
-                "the DNS question %s was not answered",
-                data[:QUESTION_SHOWN],
+                "failed to answer DNS query %s",
+                data[:MAX_LOGGED_QUERY_BYTES],
                 extra=log_event("dns.question_failed", "question"),
             )
             return None
@@ -90,8 +89,8 @@ def _guarded(answer: Callable[[bytes], bytes | None]) -> Callable[[bytes], bytes
     return guarded
 
 
-def tell_addresses(sock: socket.socket) -> None:
-    """Have the kernel tell to which address of this machine each datagram came, if it can."""
+def enable_pktinfo(sock: socket.socket) -> None:
+    """Make the kernel report the destination address of each datagram, if supported."""
     with suppress(OSError, AttributeError):
         if sock.family == socket.AF_INET:
             sock.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
@@ -99,62 +98,70 @@ def tell_addresses(sock: socket.socket) -> None:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
 
 
-async def _answer_datagrams(sock: socket.socket, answer: Callable[[bytes], bytes | None]) -> None:
-    """Answer each datagram from the address to which it came: clients expect that."""
-    tell_addresses(sock)
+async def _serve_udp(sock: socket.socket, respond: Callable[[bytes], bytes | None]) -> None:
+    """Reply to each datagram from the address that it was sent to, as clients require."""
+    enable_pktinfo(sock)
     while True:
         await trio.lowlevel.wait_readable(sock)
-        for _ in range(AT_A_TIME):
+        for _ in range(UDP_BATCH_SIZE):
             try:
-                data, told, _, client = sock.recvmsg(QUERY_MAX, ANCILLARY_MAX)
+                data, ancillary, _, client = sock.recvmsg(MAX_QUERY_BYTES, MAX_ANCILLARY_BYTES)
             except BlockingIOError:
                 break
-            except OSError:  # an earlier answer was refused
+            except OSError:
+                # An earlier response triggered an ICMP port unreachable error.
                 continue
-            reply = answer(data)
+            reply = respond(data)
             if reply is not None:
-                with suppress(OSError):  # it is lost, and asked for again
-                    sock.sendmsg([reply], [*map(_from_there, told)], 0, client)
+                # If the response is lost, the client retries.
+                with suppress(OSError):
+                    sock.sendmsg([reply], [*map(_reply_pktinfo, ancillary)], 0, client)
 
 
-def _from_there(told: tuple[int, int, bytes]) -> tuple[int, int, bytes]:
-    """What the kernel told of a datagram, for the answer to it. By its first four bytes an IPv4
-    answer would leave through the same network card, whatever the routes are.
+def _reply_pktinfo(ancillary: tuple[int, int, bytes]) -> tuple[int, int, bytes]:
+    """Convert a query's packet info into the packet info for its reply.
+
+    For IPv4, clear the interface index in the first four bytes. Otherwise the reply would leave
+    through the receiving interface regardless of the routing table.
     """
-    level, kind, data = told
+    level, kind, data = ancillary
     return level, kind, bytes(4) + data[4:] if level == socket.IPPROTO_IP else data
 
 
-async def _accept(listener: socket.socket, answer: Callable[[bytes], bytes | None]) -> None:
-    own, room = trio.socket.from_stdlib_socket(listener.dup()), trio.Semaphore(CONNECTIONS_MAX)
-    async with trio.open_nursery() as nursery, trio.SocketListener(own) as incoming:
+async def _serve_tcp(listener: socket.socket, respond: Callable[[bytes], bytes | None]) -> None:
+    sock, slots = (
+        trio.socket.from_stdlib_socket(listener.dup()),
+        trio.Semaphore(MAX_TCP_CONNECTIONS),
+    )
+    async with trio.open_nursery() as nursery, trio.SocketListener(sock) as incoming:
         while True:
-            await room.acquire()
+            await slots.acquire()
             try:
                 stream = await incoming.accept()
-            except OSError:  # no descriptor, or no memory
-                room.release()
-                await trio.sleep(SHORTAGE_SECONDS)
+            except OSError:
+                # The process is out of file descriptors or memory.
+                slots.release()
+                await trio.sleep(ACCEPT_RETRY_SECONDS)
             else:
-                nursery.start_soon(_converse, stream, answer, room)
+                nursery.start_soon(_serve_connection, stream, respond, slots)
 
 
-async def _converse(
-    stream: trio.SocketStream, answer: Callable[[bytes], bytes | None], room: trio.Semaphore
+async def _serve_connection(
+    stream: trio.SocketStream, respond: Callable[[bytes], bytes | None], slots: trio.Semaphore
 ) -> None:
-    """Answer the questions of one connection, each with its length before it."""
+    """Respond to the length-prefixed queries on a TCP connection."""
     buffer = bytearray()
     try:
         async with stream:
             while True:
-                with trio.fail_after(IDLE_SECONDS):
+                with trio.fail_after(IDLE_TIMEOUT_SECONDS):
                     while len(buffer) < 2 or len(buffer) < 2 + int.from_bytes(buffer[:2]):
-                        received = await stream.receive_some(QUERY_MAX)
+                        received = await stream.receive_some(MAX_QUERY_BYTES)
                         if not received:
                             return
                         buffer += received
                     end = 2 + int.from_bytes(buffer[:2])
-                    reply = answer(bytes(buffer[2:end]))
+                    reply = respond(bytes(buffer[2:end]))
                     del buffer[:end]
                     if reply is None:
                         return
@@ -162,4 +169,4 @@ async def _converse(
     except (trio.TooSlowError, trio.BrokenResourceError):
         pass
     finally:
-        room.release()
+        slots.release()

@@ -1,12 +1,12 @@
-"""The zone `consul.`: services, members and addresses as DNS records.
+"""The `consul.` zone, which exposes services, members and addresses as DNS records.
 
-    [TAG.]NAME.service[.DC].consul      the instances that take requests: A, AAAA, SRV
+    [TAG.]NAME.service[.DC].consul      healthy instances: A, AAAA, SRV
     _NAME._tcp.service[.DC].consul      the same (RFC 2782); with a tag as _NAME._TAG
     MEMBER.node[.DC].consul             a member: A, AAAA, TXT with its tags
-    HEX.addr[.DC].consul                an address, to which SRV records point
+    HEX.addr[.DC].consul                an IP address, used as an SRV target
 
-These are the names that Consul answers, and as there, DC may be followed by `dc`. Nothing may be
-cached: each answer says so.
+The names are the same as Consul's, including the optional label `dc` after DC. Every response has
+a TTL of 0 to prevent caching.
 """
 
 from __future__ import annotations
@@ -26,28 +26,29 @@ from dns.rdata import Rdata, get_rdata_class
 from dns.rdataclass import IN
 from dns.rdatatype import RdataType
 
-from coterie.agent.consul.serializers import WARNING_WEIGHT, runs
+from coterie.agent.consul.serializers import WARNING_WEIGHT, is_live
 from coterie.gossip import Member
 from coterie.node.discovery.instances import Instance
 from coterie.node.node import Node
 
 ORIGIN = dns.name.from_text("consul.")
 SERVER = dns.name.from_text("ns.consul.")
-MASTER = dns.name.from_text("hostmaster.consul.")
+HOSTMASTER = dns.name.from_text("hostmaster.consul.")
 
 KINDS = ("service", "node", "addr")
 
-PRIORITY = 1
-"""That of all SRV records, as in Consul."""
+SRV_PRIORITY = 1
+"""The priority of every SRV record, as in Consul."""
 
-STRING_MAX = 255
-"""The most bytes of a text within a TXT record."""
+MAX_TXT_STRING_BYTES = 255
+"""Maximum length of one string in a TXT record."""
 
-REVERSE = ["in-addr", "arpa"], ["ip6", "arpa"]
-"""The ends of the names that stand for addresses."""
+REVERSE_ZONES = ["in-addr", "arpa"], ["ip6", "arpa"]
+"""The final labels of reverse lookup names."""
 
 for _kind in "SOA NS PTR CNAME TXT OPT A AAAA SRV".split():
-    # dnspython imports these when it meets them, and an upgrade may have removed its files by then.
+    # Load the record classes now. dnspython imports them lazily, and an upgrade may have removed
+    # its files by the time they are needed.
     get_rdata_class(IN, RdataType[_kind])  # type: ignore[no-untyped-call]
 
 TRANSFERS = (RdataType.AXFR, RdataType.IXFR)
@@ -55,68 +56,85 @@ TRANSFERS = (RdataType.AXFR, RdataType.IXFR)
 Record = tuple[Name, Rdata]
 
 
-class NoSuchName(Exception):  # noqa: N818  (an answer of its own)
-    """The zone has no such name, or no instance behind it takes requests."""
+class NameNotFoundError(Exception):
+    """The name does not exist in the zone, or has no healthy instances (NXDOMAIN)."""
 
 
-class OtherZone(Exception):  # noqa: N818  (as the one above)
-    """The question is about another zone, or asks for all of this one."""
+class NotAuthoritativeError(Exception):
+    """The query is for another zone or requests a zone transfer (REFUSED)."""
 
 
 class Zone:
-    """Finds the records of names."""
+    """Resolves names to records using the node's members and services."""
 
     def __init__(self, node: Node, datacenter: str) -> None:
         self._node = node
         self._datacenter = datacenter.lower()
-        self._places: list[list[str]] = [[], [self._datacenter], [self._datacenter, "dc"]]
-        """What may follow the kind of a name."""
+        self._datacenter_suffixes: list[list[str]] = [
+            [],
+            [self._datacenter],
+            [self._datacenter, "dc"],
+        ]
+        """The labels that may follow `service`, `node` or `addr`."""
         self.authority = _record(
-            RdataType.SOA, SERVER, MASTER, int(time.time()), 3600, 600, 86400, 0
+            RdataType.SOA, SERVER, HOSTMASTER, int(time.time()), 3600, 600, 86400, 0
         )
-        """What goes with an answer without records: that may not be kept either."""
-        self.asked: list[str] = []
-        """The services that the last records are about, also those that are not there; empty where
-        the records are about anything else. After a dot, the end of the names of some."""
-        self._of_members: tuple[set[str], set[str]] | None = None
-        """The names of members in lower case, and their addresses."""
-        self._ends: set[str] | None = None
-        """What names below `service` end with, beside the names of services."""
+        """The SOA record sent with negative answers. Its minimum TTL of 0 prevents caching."""
+        self.dependencies: list[str] = []
+        """The services, existing or not, that the last `find` depended on. Empty if the result
+        depended on anything else. An entry with a leading dot is a suffix of service names.
+        """
+        self._member_cache: tuple[set[str], set[str]] | None = None
+        """The members' lowercase names and their addresses."""
+        self._suffix_cache: set[str] | None = None
+        """The parent names that exist under `service`, other than service names."""
 
-    def changed(self) -> None:
-        """A service or a member has changed."""
-        self._of_members = self._ends = None
+    def invalidate(self) -> None:
+        """Clear the caches after a service or member has changed."""
+        self._member_cache = self._suffix_cache = None
 
     def stamps(self, services: Iterable[str]) -> dict[str, int]:
-        """For each service the number of its last change; 0 if it is not there. For the end of
-        names, whether there are such.
+        """Return the version of each of `services`, or 0 for a service that does not exist.
+
+        For a suffix, which has a leading dot, the value is whether any name ends with it.
         """
         return {
-            name: name[1:] in self._ends_of_services()
+            name: name[1:] in self._service_suffixes()
             if name.startswith(".")
             else self._node.services.stamp(name)
             for name in services
         }
 
     def find(self, name: Name, kind: RdataType) -> list[Rdata]:
-        """The records of a name. There are none if it has others; `NoSuchName` if it has none at
-        all, and `OtherZone` for what is not asked here.
+        """Return the records of type `kind` for `name`; empty if the name has only other types.
+
+        Raises `NameNotFoundError` if the name does not exist, and `NotAuthoritativeError` for other
+        zones and for zone transfers.
         """
-        self.asked = []
+        self.dependencies = []
         labels = [label.decode(errors="replace").lower() for label in name.labels[:-1]]
-        if kind in TRANSFERS or (labels[-1:] != ["consul"] and labels[-2:] not in REVERSE):
-            raise OtherZone
-        is_own = labels[-1] == "consul"
+        if kind in TRANSFERS or (labels[-1:] != ["consul"] and labels[-2:] not in REVERSE_ZONES):
+            raise NotAuthoritativeError
+        is_forward = labels[-1] == "consul"
         try:
-            found = [*(self._named(labels[:-1], kind) if is_own else self._pointers(name))]
-        except NoSuchName:
-            if not (self._is_above if is_own else self._is_above_pointers)(labels[:-1]):
+            found = [
+                *(
+                    self._forward_records(labels[:-1], kind)
+                    if is_forward
+                    else self._ptr_records(name)
+                )
+            ]
+        except NameNotFoundError:
+            if not (self._has_descendants if is_forward else self._has_reverse_descendants)(
+                labels[:-1]
+            ):
                 raise
             found = []
-        fitting = kind, RdataType.CNAME  # which leads to another name, that may have the right one
-        return [data for data in found if kind == RdataType.ANY or data.rdtype in fitting]
+        # A CNAME matches every type, because its target may have the requested record.
+        matching_types = kind, RdataType.CNAME
+        return [data for data in found if kind == RdataType.ANY or data.rdtype in matching_types]
 
-    def _named(self, labels: list[str], kind: RdataType) -> Iterator[Rdata]:
+    def _forward_records(self, labels: list[str], kind: RdataType) -> Iterator[Rdata]:
         if not labels:
             yield self.authority
             yield _record(RdataType.NS, SERVER)
@@ -124,82 +142,91 @@ class Zone:
         if labels == ["ns"]:
             yield from _addresses([self._node.address.host])
             return
-        found, labels = self._kind(labels)
+        found, labels = self._split_kind(labels)
         if found == "node":
-            self._need_member(".".join(labels))
+            self._require_member(".".join(labels))
             yield from self._member(".".join(labels))
         elif found == "addr":
             yield from _address(labels)
         elif kind == RdataType.SRV:
-            yield from chain.from_iterable(map(_server, self._instances(labels)))
+            yield from chain.from_iterable(map(_srv_records, self._instances(labels)))
         else:
             yield from _addresses([each.address for each in self._instances(labels)])
 
-    def _need_member(self, text: str) -> None:
-        """`NoSuchName` unless a member has this name or address. To list a thousand members takes
-        some milliseconds, and a resolver may ask for whatever it has seen.
+    def _require_member(self, text: str) -> None:
+        """Raise `NameNotFoundError` unless `text` is the name or address of a member.
+
+        This uses a cache, because listing 1,000 members takes milliseconds and a resolver may look
+        up every name or address that it encounters.
         """
         names, addresses = self._names_and_addresses()
         if text not in names and text not in addresses:
-            raise NoSuchName
+            raise NameNotFoundError
 
     def _names_and_addresses(self) -> tuple[set[str], set[str]]:
-        if self._of_members is None:
+        if self._member_cache is None:
             members = self._node.services.members()
             names = {each.name.lower() for each in members}
-            self._of_members = names, {each.address.host for each in members}
-        return self._of_members
+            self._member_cache = names, {each.address.host for each in members}
+        return self._member_cache
 
-    # Names that have no records, and others below them, exist: resolvers ask for them first, and
-    # stop where there is no such name (RFC 8020, RFC 9156).
+    # A name without records still exists if it has descendants (an empty non-terminal). Resolvers
+    # query such names first and stop on NXDOMAIN (RFC 8020, RFC 9156).
 
-    def _is_above(self, labels: list[str]) -> bool:
-        """Whether longer names end with this one."""
+    def _has_descendants(self, labels: list[str]) -> bool:
+        """Return whether any name in the zone ends with `labels`."""
         if any(
-            [kind, *place][-len(labels) :] == labels for kind in KINDS for place in self._places
+            [kind, *dc_labels][-len(labels) :] == labels
+            for kind in KINDS
+            for dc_labels in self._datacenter_suffixes
         ):
             return True
-        kind, before = self._kind(labels)
-        end = f".{'.'.join(before)}"
+        kind, before = self._split_kind(labels)
+        suffix = f".{'.'.join(before)}"
         if kind == "service":
-            self.asked.append(end)
-            return end[1:] in self._ends_of_services()
-        return kind == "node" and any(name.endswith(end) for name in self._names_and_addresses()[0])
+            self.dependencies.append(suffix)
+            return suffix[1:] in self._service_suffixes()
+        return kind == "node" and any(
+            name.endswith(suffix) for name in self._names_and_addresses()[0]
+        )
 
-    def _ends_of_services(self) -> set[str]:
-        if self._ends is None:
-            self._ends = {"_tcp"}
+    def _service_suffixes(self) -> set[str]:
+        if self._suffix_cache is None:
+            self._suffix_cache = {"_tcp"}
             for service, tags in self._node.services.names().items():
                 name = service.lower()
-                self._ends.update(_ends(name))
+                self._suffix_cache.update(_parent_names(name))
                 for tag in map(str.lower, tags):
-                    self._ends.add(f"_{tag}")
-                    self._ends.update(f"{end}.{name}" for end in _ends(tag))
-        return self._ends
+                    self._suffix_cache.add(f"_{tag}")
+                    self._suffix_cache.update(f"{suffix}.{name}" for suffix in _parent_names(tag))
+        return self._suffix_cache
 
-    def _is_above_pointers(self, labels: list[str]) -> bool:
-        """The same for the names that stand for addresses: a network that has members."""
+    def _has_reverse_descendants(self, labels: list[str]) -> bool:
+        """Return whether the reverse name `labels` denotes a network that contains a member."""
         *digits, kind = labels
         if kind == "in-addr":
-            begins = "".join(f"{digit}." for digit in reversed(digits))
-            return any(host.startswith(begins) for host in self._names_and_addresses()[1])
-        begins, found = "".join(reversed(digits)), set[str]()
+            prefix = "".join(f"{digit}." for digit in reversed(digits))
+            return any(host.startswith(prefix) for host in self._names_and_addresses()[1])
+        prefix, found = "".join(reversed(digits)), set[str]()
         for host in self._names_and_addresses()[1]:
-            with suppress(ValueError):  # a name
+            # Skip hosts that are not IPv6 addresses.
+            with suppress(ValueError):
                 found.add(IPv6Address(host).exploded.replace(":", ""))
-        return any(host.startswith(begins) for host in found)
+        return any(host.startswith(prefix) for host in found)
 
-    def _kind(self, labels: list[str]) -> tuple[str, list[str]]:
-        """Which kind of name it is, and what precedes that."""
+    def _split_kind(self, labels: list[str]) -> tuple[str, list[str]]:
+        """Return the kind of name (`service`, `node` or `addr`) and the labels before it."""
         for after in range(1, min(len(labels), 4)):
-            found, place = labels[-after], labels[len(labels) - after + 1 :]
-            if found in KINDS and place in self._places:
+            found, dc_labels = labels[-after], labels[len(labels) - after + 1 :]
+            if found in KINDS and dc_labels in self._datacenter_suffixes:
                 return found, labels[:-after]
-        raise NoSuchName
+        raise NameNotFoundError
 
     def _instances(self, labels: list[str]) -> list[Instance]:
-        """The instances of a service that take requests. The name of a service may have dots: the
-        longest one counts, and what precedes it is a tag.
+        """Return the healthy instances of the service named by `labels`.
+
+        Service names may contain dots. The longest matching name wins, and any labels before it are
+        treated as a tag.
         """
         tag = ""
         if len(labels) == 2 and all(label.startswith("_") for label in labels):
@@ -207,25 +234,26 @@ class Zone:
             labels = [labels[0][1:]]
         for cut in range(len(labels)):
             service = ".".join(labels[cut:])
-            self.asked.append(service)
+            self.dependencies.append(service)
             if self.stamps([service])[service]:
                 tag = tag or ".".join(labels[:cut])
                 found = self._node.services.healthy(service, near=False)
                 tagged = [each for each in found if not tag or tag in map(str.lower, each.tags)]
                 if tagged:
-                    return [self._with_address(each) for each in tagged]
+                    return [self._resolve_member_address(each) for each in tagged]
                 break
-        raise NoSuchName
+        raise NameNotFoundError
 
-    def _with_address(self, instance: Instance) -> Instance:
-        """An instance that is at the name of a member in this zone, with that one's address: many
-        clients follow no name.
+    def _resolve_member_address(self, instance: Instance) -> Instance:
+        """Replace an instance address such as `a.node.consul` with the member's IP address.
+
+        Many clients do not follow CNAME records.
         """
         *labels, top = instance.address.lower().removesuffix(".").split(".")
         if top == "consul":
-            self.asked = []
-            with suppress(NoSuchName):
-                kind, name = self._kind(labels)
+            self.dependencies = []
+            with suppress(NameNotFoundError):
+                kind, name = self._split_kind(labels)
                 for member in self._node.members() if kind == "node" else ():
                     if member.name.lower() == ".".join(name):
                         return replace(instance, address=member.address.host)
@@ -236,34 +264,36 @@ class Zone:
             if member.name.lower() == name:
                 yield from _addresses([member.address.host])
                 for key, value in member.tags.items():
-                    yield _text(f"{key}={value}")
+                    yield _txt_record(f"{key}={value}")
                 return
-        raise NoSuchName
+        raise NameNotFoundError
 
     def _members(self) -> list[Member]:
-        """The members that have not left, those that run first. One that has failed keeps its name:
-        that is when its operator wants to reach the machine.
-        """
-        return sorted(self._node.services.members(), key=runs, reverse=True)
+        """Return the members that have not left, live members first.
 
-    def _pointers(self, name: Name) -> Iterator[Rdata]:
-        """The member at an address."""
+        Failed members stay resolvable, because that is when an operator needs to reach the host.
+        """
+        return sorted(self._node.services.members(), key=is_live, reverse=True)
+
+    def _ptr_records(self, name: Name) -> Iterator[Rdata]:
+        """Yield the PTR record of the member at the address that `name` encodes."""
         try:
             address = dns.reversename.to_address(name)
-            self._need_member(address)
+            self._require_member(address)
         except (dns.exception.DNSException, ValueError):
-            raise NoSuchName from None
+            raise NameNotFoundError from None
         names = [each.name for each in self._members() if each.address.host == address]
         for each in names:
-            with suppress(dns.exception.DNSException):  # a part of it is too long
+            # Skip member names that have a label too long for DNS.
+            with suppress(dns.exception.DNSException):
                 target = Name([*each.encode().split(b"."), b"node", *ORIGIN.labels])
                 yield _record(RdataType.PTR, target)
                 return
-        raise NoSuchName
+        raise NameNotFoundError
 
 
-def _ends(name: str) -> Iterator[str]:
-    """What is left of a name without its first parts."""
+def _parent_names(name: str) -> Iterator[str]:
+    """Yield the proper suffixes of the dotted `name`, longest first."""
     while "." in name:
         name = name.partition(".")[2]
         yield name
@@ -275,17 +305,19 @@ def _record(kind: RdataType, *fields: object) -> Rdata:
 
 
 def _address(labels: Sequence[str]) -> Iterator[Rdata]:
-    """The address that is written as a name, in hexadecimal digits."""
+    """Yield the record for an IP address encoded as a single hexadecimal label."""
     try:
         (digits,) = labels
         yield from _addresses([str(ip_address(bytes.fromhex(digits)))])
     except ValueError:
-        raise NoSuchName from None
+        raise NameNotFoundError from None
 
 
 def _addresses(hosts: Sequence[str]) -> Iterator[Rdata]:
-    """The addresses of hosts, each once. Where all have names, one of these is referred to: what
-    leads to another name can have nothing else.
+    """Yield an A or AAAA record for each distinct IP address in `hosts`.
+
+    If all hosts are hostnames, yield a single CNAME instead. A CNAME cannot coexist with other
+    records.
     """
     names = []
     for host in dict.fromkeys(hosts):
@@ -300,9 +332,10 @@ def _addresses(hosts: Sequence[str]) -> Iterator[Rdata]:
         yield from (_record(RdataType.CNAME, name) for name in _names(names[:1]))
 
 
-def _server(instance: Instance) -> Iterator[Rdata]:
-    """An instance with its port. Its target is a name that can always be asked for, whatever its
-    member is called.
+def _srv_records(instance: Instance) -> Iterator[Rdata]:
+    """Yield the SRV record of `instance`.
+
+    The target encodes the IP address, so it resolves even if the member's name is invalid in DNS.
     """
     try:
         digits = ip_address(instance.address).packed.hex().encode()
@@ -311,27 +344,30 @@ def _server(instance: Instance) -> Iterator[Rdata]:
         targets = [*_names([instance.address])]
     weight = instance.weight if instance.status == "passing" else WARNING_WEIGHT
     for target in targets:
-        yield _record(RdataType.SRV, PRIORITY, weight, instance.port, target)
+        yield _record(RdataType.SRV, SRV_PRIORITY, weight, instance.port, target)
 
 
 def _names(hosts: Iterable[str]) -> Iterator[Name]:
-    """The names of hosts, without those that DNS cannot carry."""
+    """Yield `hosts` as DNS names, skipping invalid ones."""
     for host in hosts:
         with suppress(dns.exception.DNSException):
             yield dns.name.from_text(host)
 
 
-def address_of(server: Rdata) -> Record | None:
-    """The address that goes with an SRV record, if its target is the name of one."""
-    target: Name = server.target  # type: ignore[attr-defined]  # SRV records have it
+def srv_additional_record(server: Rdata) -> Record | None:
+    """Return the address record for the SRV record `server`, if its target is an `addr` name."""
+    target: Name = server.target  # type: ignore[attr-defined]  # Only SRV has a target.
     if target.labels[1:] == (b"addr", *ORIGIN.labels):
-        with suppress(NoSuchName):  # a service may have any name of the zone as its address
+        # A service may be registered with an `addr` name that is not valid hexadecimal.
+        with suppress(NameNotFoundError):
             for address in _address([target.labels[0].decode(errors="replace")]):
                 return target, address
     return None
 
 
-def _text(text: str) -> Rdata:
+def _txt_record(text: str) -> Rdata:
     data = text.encode()
-    parts = [data[at : at + STRING_MAX] for at in range(0, len(data), STRING_MAX)]
+    parts = [
+        data[at : at + MAX_TXT_STRING_BYTES] for at in range(0, len(data), MAX_TXT_STRING_BYTES)
+    ]
     return _record(RdataType.TXT, parts)

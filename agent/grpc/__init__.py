@@ -1,1 +1,1 @@
-"""The gRPC interface of an agent."""
+"""The agent's gRPC API."""

@@ -1,4 +1,4 @@
-"""The services of `coterie.v1` about the cluster: `Members`, `Messages` and `Coordination`."""
+"""Handlers for the `Members`, `Messages` and `Coordination` services of `coterie.v1`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 import trio
 
-from coterie.agent.grpc.framing import Failure, Status, refusals
-from coterie.agent.grpc.streaming import Messages, ServiceCalls, timeout, told
+from coterie.agent.grpc.framing import GrpcError, Status, translate_errors
+from coterie.agent.grpc.streaming import Messages, ServiceHandler, stream_events, timeout
 from coterie.agent.grpc.values import from_message, to_message, v1
 from coterie.agent.http.requests import streams
 from coterie.gossip import Member, MemberEvent, NameConflict, UserEvent, UserEventsLost, where
@@ -22,21 +22,23 @@ from coterie.node.messaging import Answers
 from coterie.node.subscriptions import Lagged
 
 
-class MemberCalls(ServiceCalls):
+class MembersHandler(ServiceHandler):
     async def list(self, _: Any) -> Any:
-        """All members that this one knows, itself included."""
+        """List all known members, including this one."""
         return v1.ListMembersResponse(members=map(member_message, inner.members(self.node)))
 
     async def watch(self, _: Any) -> Messages:
-        """All members, then each change."""
-        reader = self.node.events()
-        return told(reader, self._tell, v1.WatchMembersResponse(), [self._snapshot()])
+        """Stream a snapshot of the members, followed by membership changes."""
+        subscription = self.node.events()
+        return stream_events(
+            subscription, self._change_messages, v1.WatchMembersResponse(), [self._snapshot()]
+        )
 
     def _snapshot(self, lagged: int = 0) -> Any:
         members = v1.ListMembersResponse(members=map(member_message, inner.members(self.node)))
         return v1.WatchMembersResponse(snapshot=members, lagged=lagged)
 
-    def _tell(self, event: MemberEvent | Lagged) -> Iterator[Any]:
+    def _change_messages(self, event: MemberEvent | Lagged) -> Iterator[Any]:
         if isinstance(event, Lagged):
             yield self._snapshot(event.missed)
             return
@@ -61,24 +63,24 @@ def member_message(member: Member) -> Any:
     )
 
 
-class MessageCalls(ServiceCalls):
+class MessagesHandler(ServiceHandler):
     """Broadcasts and queries."""
 
     async def broadcast(self, request: Any) -> Any:
         """Send an event to all members."""
-        with refusals():
+        with translate_errors():
             await self.node.broadcast(request.topic, from_message(request.payload))
         return v1.BroadcastResponse()
 
     async def subscribe(self, request: Any) -> Messages:
-        """The events of a topic, or of all, from now on."""
-        reader = self.node.broadcasts(request.topic if request.HasField("topic") else None)
-        return told(reader, _event, v1.SubscribeResponse())
+        """Stream future events for one topic, or for all topics if none is given."""
+        subscription = self.node.broadcasts(request.topic if request.HasField("topic") else None)
+        return stream_events(subscription, _broadcast_messages, v1.SubscribeResponse())
 
     async def query(self, request: Any) -> Messages:
-        """Ask the members; their answers come as they arrive."""
+        """Query the members and stream their responses as they arrive."""
         selected, seconds = request.where, timeout(request)
-        with refusals():
+        with translate_errors():
             answers = await self.node.query(
                 request.topic,
                 from_message(request.payload),
@@ -92,26 +94,26 @@ class MessageCalls(ServiceCalls):
                 else None,
                 relays=request.relays,
             )
-        return _answers(answers)
+        return _query_messages(answers)
 
 
-async def _answers(answers: Answers) -> Messages:
+async def _query_messages(answers: Answers) -> Messages:
     async for found in answers:
         answer = v1.Answer(responder=found.responder, payload=to_message(found.payload))
         yield v1.QueryResponse(answer=answer)
     yield v1.QueryResponse(silent=v1.SilentMembers(names=answers.silent))
 
 
-def _event(event: UserEvent | UserEventsLost | Lagged) -> Iterator[Any]:
+def _broadcast_messages(event: UserEvent | UserEventsLost | Lagged) -> Iterator[Any]:
     match event:
         case UserEvent():
-            told = v1.Event(
+            message = v1.Event(
                 origin=event.origin,
                 topic=event.topic,
                 payload=to_message(event.payload),
                 sequence=event.sequence,
             )
-            yield v1.SubscribeResponse(event=told)
+            yield v1.SubscribeResponse(event=message)
         case UserEventsLost():
             lost = v1.LostEvents(origin=event.origin, missed=event.missed)
             yield v1.SubscribeResponse(lost=lost)
@@ -119,71 +121,73 @@ def _event(event: UserEvent | UserEventsLost | Lagged) -> Iterator[Any]:
             yield v1.SubscribeResponse(lagged=event.missed)
 
 
-class CoordinationCalls(ServiceCalls):
-    """What a client takes lasts as long as its call is open."""
+class CoordinationHandler(ServiceHandler):
+    """Leader election and presence, both held for as long as the client's call is open."""
 
     async def lead(self, request: Any) -> Messages:
-        """Want to lead, and tell whether this client does."""
+        """Campaign for leadership and stream whether this client is the leader."""
         return self._lead(request.name, majority=request.majority)
 
     async def _lead(self, name: str, *, majority: bool) -> Messages:
-        news = trio.Event()
+        wakeup = trio.Event()
 
-        def changed() -> None:
-            news.set()  # the latest
+        def on_change() -> None:
+            # The loop below rebinds `wakeup`; this sets the current event.
+            wakeup.set()
 
-        with refusals():
-            candidate = Candidate(self.node, name, majority=majority, changed=changed)
+        with translate_errors():
+            candidate = Candidate(self.node, name, majority=majority, changed=on_change)
         try:
             while not candidate.why:
-                news, term = trio.Event(), candidate.term
+                wakeup, term = trio.Event(), candidate.term
                 yield v1.LeadResponse(term="" if term is None else str(term))
                 with trio.move_on_after(streams.KEEP_ALIVE):
-                    await news.wait()
-            raise Failure(Status.ABORTED, f"the leadership {name!r} is lost: {candidate.why}")
+                    await wakeup.wait()
+            raise GrpcError(Status.ABORTED, f"lost leadership of {name!r}: {candidate.why}")
         finally:
             candidate.resign()
 
     async def get_leader(self, request: Any) -> Any:
-        """The member that leads, and its term."""
+        """Return the current leader and its term."""
         found = inner.leader(self.node, request.name)
         if found is None:
-            raise Failure(Status.NOT_FOUND, f"no member leads {request.name!r}")
+            raise GrpcError(Status.NOT_FOUND, f"no member leads {request.name!r}")
         return v1.GetLeaderResponse(member=member_message(found[0]), term=found[1])
 
     async def enter(self, request: Any) -> Messages:
-        """Add an entry, and remove it at the end."""
-        with refusals():
+        """Add a presence entry, and remove it when the call ends."""
+        with translate_errors():
             check_topic(request.topic)
         return self._enter(request.topic, from_message(request.entry), from_message(request.data))
 
     async def _enter(self, topic: str, entry: Any, data: Any) -> Messages:
         presences, removed = inner.active_peer(self.node).presences, trio.Event()
-        with refusals():
+        with translate_errors():
             key = presences.add(topic, entry, data)
 
-        def look(_: bytes) -> None:
+        def on_change(_: bytes) -> None:
             if not presences.holds(key):
                 removed.set()
 
-        presences.follow(topic, look)
+        presences.follow(topic, on_change)
         try:
             while not removed.is_set():
                 yield v1.EnterResponse()
                 with trio.move_on_after(streams.KEEP_ALIVE):
                     await removed.wait()
         finally:
-            presences.unfollow(topic, look)
-            with suppress(NodeClosed):  # it has ended with the node
+            presences.unfollow(topic, on_change)
+            # If the node has closed, the entry is already gone.
+            with suppress(NodeClosed):
                 inner.active_peer(self.node).presences.withdraw(key)
 
     async def watch_entries(self, request: Any) -> Messages:
-        """The entries that are present, then each that comes or goes."""
-        with refusals():
-            reader = self.node.presence(request.topic).watch()
-        return told(reader, _tell, v1.WatchEntriesResponse())
+        """Stream the current presence entries, followed by arrivals and departures."""
+        with translate_errors():
+            subscription = self.node.presence(request.topic).watch()
+        return stream_events(subscription, _presence_messages, v1.WatchEntriesResponse())
 
 
-def _tell(event: Arrived | Departed) -> Iterator[Any]:
+def _presence_messages(event: Arrived | Departed) -> Iterator[Any]:
     entry = to_message(event.entry)
     yield v1.WatchEntriesResponse(**{type(event).__name__.lower(): entry})

@@ -1,4 +1,4 @@
-"""The service `coterie.v1.Data`: reads, writes and watches of all types."""
+"""Handler for the `coterie.v1.Data` service: reads, writes and watches for all data types."""
 
 from __future__ import annotations
 
@@ -9,8 +9,15 @@ from typing import Any
 
 import trio
 
-from coterie.agent.grpc.framing import Failure, Status, refusals
-from coterie.agent.grpc.streaming import Messages, ServiceCalls, parts, stream, timeout, told
+from coterie.agent.grpc.framing import GrpcError, Status, translate_errors
+from coterie.agent.grpc.streaming import (
+    Messages,
+    ServiceHandler,
+    batched,
+    stream,
+    stream_events,
+    timeout,
+)
 from coterie.agent.grpc.values import fill, from_message, to_message, v1
 from coterie.agent.http.entries import selected
 from coterie.agent.http.requests.bodies import acks
@@ -33,189 +40,191 @@ from coterie.node.subscriptions import (
     ValueChanged,
 )
 
-ITEMS_AT_ONCE = 200
-"""Items that are read before other tasks run, which takes about a millisecond."""
+ITEMS_PER_CHECKPOINT = 200
+"""Number of items to read before yielding to other tasks; about a millisecond of work."""
 
-VALUES_BYTES_MAX = 64 * 1024 * 1024
-"""Bytes of the values that one call asks for. A request has room for a million names, and may have
-that of a large map again and again. A single value may be larger."""
+MAX_GET_BYTES = 64 * 1024 * 1024
+"""Limit on the total size of the values in a Get response. A request can hold a million names and
+could repeat the name of a large map. A single value may exceed the limit.
+"""
 
 KINDS = {kind.NAME: kind for kind in TYPES.values()}
 
 COUNTERS = PNCounter, GCounter, BoundedCounter
 
 
-class DataCalls(ServiceCalls):
+class DataHandler(ServiceHandler):
     # Reads.
 
     async def get(self, request: Any) -> Any:
-        """Several values by name."""
+        """Return the values with the requested names."""
         await inner.sort(self.node)
         response, size = v1.GetResponse(), 0
         for name in request.names:
-            if size > VALUES_BYTES_MAX:
-                text = f"the values have more than {VALUES_BYTES_MAX} bytes together: ask for fewer"
-                raise Failure(Status.RESOURCE_EXHAUSTED, text)
-            value = await self._named(name)
+            if size > MAX_GET_BYTES:
+                text = f"the values exceed {MAX_GET_BYTES} bytes in total; request fewer names"
+                raise GrpcError(Status.RESOURCE_EXHAUSTED, text)
+            value = await self._read_value(name)
             size += value.ByteSize()
             response.values.append(value)
         return response
 
-    async def _named(self, name: str) -> Any:
-        """One value. Other tasks run while a large one is read."""
-        with refusals():
+    async def _read_value(self, name: str) -> Any:
+        """Read the value called `name`, yielding to other tasks if it is large."""
+        with translate_errors():
             kind = type_of(self.node, name)
             if kind is None:
                 return v1.NamedValue(name=name)
             value = self.node.open_value(name, kind)
-        made = v1.NamedValue(name=name, type=_type(kind))
+        named = v1.NamedValue(name=name, type=_type(kind))
         if isinstance(value, ORSet):
-            made.value.list_value.SetInParent()
+            named.value.list_value.SetInParent()
             for number, element in enumerate(value.walk(), 1):
-                fill(made.value.list_value.values.add(), element)
-                await _pause(number)
+                fill(named.value.list_value.values.add(), element)
+                await _maybe_checkpoint(number)
         elif isinstance(value, LWWMap):
-            made.value.map_value.SetInParent()
+            named.value.map_value.SetInParent()
             for number, (key, item) in enumerate(value.walk(), 1):
-                fill(made.value.map_value.entries[plain_key(key)], item)
-                await _pause(number)
+                fill(named.value.map_value.entries[plain_key(key)], item)
+                await _maybe_checkpoint(number)
         else:
-            fill(made.value, value.value)
-        return made
+            fill(named.value, value.value)
+        return named
 
     async def get_entries(self, request: Any) -> Messages:
-        """The entries of a map that the request selects."""
+        """Stream the selected entries of a map."""
         await inner.sort(self.node)
-        with refusals():
+        with translate_errors():
             stop = request.stop if request.HasField("stop") else None
             entries = self.node.map(request.name)
             pairs = selected(entries, request.prefix, request.start, stop)
         chosen = islice(pairs, request.limit or None)
         found = (v1.Entry(key=plain_key(key), value=to_message(value)) for key, value in chosen)
-        return stream(parts(found, lambda part: v1.GetEntriesResponse(entries=part)))
+        return stream(batched(found, lambda batch: v1.GetEntriesResponse(entries=batch)))
 
     async def list(self, request: Any) -> Messages:
-        """The names in use, each with its type."""
+        """Stream the names in use and their types."""
         await inner.sort(self.node)
-        with refusals():
+        with translate_errors():
             types = inner.peer(self.node).store.types(request.prefix)
         names = (v1.Name(name=name, type=_type(kind)) for name, kind in types)
-        return stream(parts(names, lambda part: v1.ListResponse(names=part)))
+        return stream(batched(names, lambda batch: v1.ListResponse(names=batch)))
 
     # Writes.
 
     async def write(self, request: Any) -> Any:
-        """Change values as one batch, and answer when as many members hold it as asked for."""
+        """Apply the changes as an atomic batch, then wait for the requested acknowledgments."""
         wanted, seconds = acks(request.acks) if request.acks else None, timeout(request)
         await inner.sort(self.node)
-        with refusals(), inner.looking(self.node), self.node.batch():
+        with translate_errors(), inner.looking(self.node), self.node.batch():
             results = [self._change(change) for change in request.changes]
         if wanted is not None:
             await self.node.sync(acks=wanted, timeout=seconds)
         return v1.WriteResponse(results=results)
 
     def _change(self, change: Any) -> Any:
-        """Make one change, and return its result."""
+        """Apply one change and return its result."""
         name = change.WhichOneof("change")
         if name is None:
-            raise Failure(
-                Status.INVALID_ARGUMENT, f"it is not said what changes in {change.name!r}"
+            raise GrpcError(
+                Status.INVALID_ARGUMENT, f"no operation is set in the change to {change.name!r}"
             )
-        value, what = self._open(change, name), getattr(change, name)
+        value, operation = self._open(change, name), getattr(change, name)
         if name != "register" and _ttl(change) is not None:
-            text = "ttl_seconds is for a register; sets and maps have it in their own change"
-            raise Failure(Status.INVALID_ARGUMENT, text)
+            text = "ttl_seconds applies to registers; use the field in SetChange or MapChange"
+            raise GrpcError(Status.INVALID_ARGUMENT, text)
         match name:
             case "counter" | "gcounter" | "bounded":
-                _count(value, what)
+                _update_counter(value, operation)
                 return to_message(value.value)
             case "flag":
-                value.enable() if what else value.disable()
+                value.enable() if operation else value.disable()
             case "register":
-                value.set(from_message(what), ttl=_ttl(change))
+                value.set(from_message(operation), ttl=_ttl(change))
             case "mvregister":
-                value.set(from_message(what))
+                value.set(from_message(operation))
             case "set":
-                if what.clear:
+                if operation.clear:
                     value.clear()
-                for element in what.remove:
+                for element in operation.remove:
                     value.discard(from_message(element))
-                for element in what.add:
-                    value.add(from_message(element), ttl=_ttl(what))
+                for element in operation.add:
+                    value.add(from_message(element), ttl=_ttl(operation))
             case "map":
-                for key in what.delete:
+                for key in operation.delete:
                     with suppress(KeyError):
                         value.delete(key)
-                if what.put:
-                    pairs = {key: from_message(item) for key, item in what.put.items()}
+                if operation.put:
+                    pairs = {key: from_message(item) for key, item in operation.put.items()}
                     if any(is_unpickled(change.name, item) for item in pairs.values()):
                         text = (
                             f"only members may write bytes to {change.name!r}: they are unpickled"
                         )
-                        raise Failure(Status.PERMISSION_DENIED, text)
-                    value.update(pairs, ttl=_ttl(what))
+                        raise GrpcError(Status.PERMISSION_DENIED, text)
+                    value.update(pairs, ttl=_ttl(operation))
             case "ormap":
-                for key in what.delete:
+                for key in operation.delete:
                     with suppress(KeyError):
                         value.delete(key)
         return v1.Value()
 
     def _open(self, change: Any, name: str) -> Any:
-        """The value that is changed, which may lie within a map of values."""
+        """Open the target of `change`, following its path through nested ormaps."""
         if not change.path:
             return self.node.open_value(change.name, KINDS[name])
-        *way, last = change.path
-        around = self.node.ormap(change.name)
-        for key in way:
-            around = around.map(key)
-        if KINDS[name].KIND not in around.INSIDE:
-            raise Failure(Status.INVALID_ARGUMENT, f"an ormap has no values of type {name}")
-        return around.map(last) if name == "ormap" else getattr(around, name)(last)
+        *parents, last = change.path
+        parent = self.node.ormap(change.name)
+        for key in parents:
+            parent = parent.map(key)
+        if KINDS[name].KIND not in parent.INSIDE:
+            raise GrpcError(Status.INVALID_ARGUMENT, f"an ormap cannot hold values of type {name}")
+        return parent.map(last) if name == "ormap" else getattr(parent, name)(last)
 
     async def drop(self, request: Any) -> Any:
-        """Remove everything under a name; a large value in steps."""
+        """Remove everything under a name. Large values are removed incrementally."""
         await inner.sort(self.node)
-        with refusals():
+        with translate_errors():
             if type_of(self.node, request.name) is None:
-                raise Failure(Status.NOT_FOUND, f"there is nothing under {request.name!r}")
+                raise GrpcError(Status.NOT_FOUND, f"no value exists under {request.name!r}")
             while inner.drop_some(self.node, request.name):
                 await inner.sort(self.node)
                 await trio.lowlevel.checkpoint()
-            with suppress(KeyError):  # another client has dropped the rest
+            # Another client may have dropped the remainder in the meantime.
+            with suppress(KeyError):
                 self.node.drop(request.name)
         return v1.DropResponse()
 
-    # Changes.
+    # Watches.
 
     async def watch(self, request: Any) -> Messages:
-        """The values whose names have a prefix, then each change."""
+        """Stream a snapshot of the values whose names have a prefix, followed by changes."""
         await inner.sort(self.node)
-        with refusals():
+        with translate_errors():
             watcher = self.node.watch(request.prefix, since=request.since or None)
 
         def events(change: Change | Beginning) -> Iterator[Any]:
-            yield from self._told(change)
+            yield from self._change_events(change)
             if watcher.caught_up:
                 yield v1.WatchEvent(position=watcher.position)
 
-        def tell(change: Change | Beginning) -> Iterator[Any]:
-            return parts(events(change), lambda part: v1.WatchResponse(events=part))
+        def to_messages(change: Change | Beginning) -> Iterator[Any]:
+            return batched(events(change), lambda batch: v1.WatchResponse(events=batch))
 
-        return told(InParts(watcher), tell, v1.WatchResponse())
+        return stream_events(InParts(watcher), to_messages, v1.WatchResponse())
 
-    def _told(self, change: Change | Beginning) -> Iterator[Any]:
-        """A change as events."""
+    def _change_events(self, change: Change | Beginning) -> Iterator[Any]:
+        """Convert `change` to `WatchEvent` messages."""
         match change:
             case Beginning():
                 yield v1.WatchEvent(snapshot=v1.Snapshot())
                 for name, value in change.values:
-                    yield from self._contents(name, value)
+                    yield from self._snapshot_events(name, value)
             case Lagged():
                 yield v1.WatchEvent(lagged=change.missed)
             case ElementAdded() | ElementRemoved():
                 element = v1.SetElement(name=change.name, element=to_message(change.element))
-                is_there = isinstance(change, ElementAdded)
-                yield v1.WatchEvent(**{"added" if is_there else "removed": element})
+                is_added = isinstance(change, ElementAdded)
+                yield v1.WatchEvent(**{"added" if is_added else "removed": element})
             case EntryPut():
                 yield _put(change.name, change.key, change.value)
             case EntryDeleted():
@@ -224,12 +233,12 @@ class DataCalls(ServiceCalls):
             case CounterChanged() | ValueChanged():
                 yield _changed(change.name, type_of(self.node, change.name), change.value)
 
-    def _contents(self, name: str, value: Replicated) -> Iterator[Any]:
-        """A value that was there before, as the changes that make it."""
+    def _snapshot_events(self, name: str, value: Replicated) -> Iterator[Any]:
+        """Yield the events that recreate an existing value."""
         if isinstance(value, ORSet):
             for element in value.walk():
-                told = v1.SetElement(name=name, element=to_message(element))
-                yield v1.WatchEvent(added=told)
+                added = v1.SetElement(name=name, element=to_message(element))
+                yield v1.WatchEvent(added=added)
         elif isinstance(value, LWWMap):
             for key, item in value.walk():
                 yield _put(name, key, item)
@@ -237,14 +246,14 @@ class DataCalls(ServiceCalls):
             yield _changed(name, type(value), value.value)
 
 
-async def _pause(number: int) -> None:
-    """Let other tasks run, once in `ITEMS_AT_ONCE` items."""
-    if number % ITEMS_AT_ONCE == 0:
+async def _maybe_checkpoint(number: int) -> None:
+    """Yield to other tasks once every `ITEMS_PER_CHECKPOINT` items."""
+    if number % ITEMS_PER_CHECKPOINT == 0:
         await trio.lowlevel.checkpoint()
 
 
 def _type(kind: type[Replicated]) -> str:
-    """The name that a type has in the `.proto` file."""
+    """Return the name of `kind` in the `Type` enum of the `.proto` file."""
     return f"TYPE_{kind.NAME.upper()}"
 
 
@@ -259,8 +268,8 @@ def _changed(name: str, kind: type[Replicated] | None, value: Any) -> Any:
     return v1.WatchEvent(changed=named)
 
 
-def _count(counter: Any, change: Any) -> None:
-    """Change a counter of any type."""
+def _update_counter(counter: Any, change: Any) -> None:
+    """Apply `change` to a counter of any type."""
     if not isinstance(counter, BoundedCounter) and change.reset:
         if not isinstance(counter, PNCounter):
             raise ValueError("a gcounter cannot be reset: it only grows")
@@ -268,10 +277,11 @@ def _count(counter: Any, change: Any) -> None:
     if change.increment >= 0:
         counter.increment(change.increment)
     elif isinstance(counter, GCounter):
-        raise ValueError("a gcounter only grows")
+        raise ValueError("a gcounter cannot be decremented: it only grows")
     else:
         counter.decrement(-change.increment)
-    if isinstance(counter, BoundedCounter):  # it may pass on what it has just added
+    # Transfer last, so that the rights added by this change can be transferred too.
+    if isinstance(counter, BoundedCounter):
         for member, amount in change.transfer.items():
             counter.transfer(amount, member)
 

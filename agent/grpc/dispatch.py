@@ -1,4 +1,4 @@
-"""Finds the handler of a call, reads its message and checks what its token is for."""
+"""Dispatches gRPC calls: finds the handler, decodes the request and checks the token."""
 
 from __future__ import annotations
 
@@ -12,106 +12,116 @@ from starlette.requests import Request
 from starlette.types import Scope
 
 from coterie.agent.access.tokens import Token
-from coterie.agent.grpc.cluster import CoordinationCalls, MemberCalls, MessageCalls
-from coterie.agent.grpc.data import DataCalls
+from coterie.agent.grpc.cluster import CoordinationHandler, MembersHandler, MessagesHandler
+from coterie.agent.grpc.data import DataHandler
 from coterie.agent.grpc.descriptors import method_types, services
-from coterie.agent.grpc.framing import AnswerFrames, CallResponse, Failure, Status, failure_of
-from coterie.agent.grpc.health import HealthCalls
-from coterie.agent.grpc.reflection import ReflectionCalls
+from coterie.agent.grpc.framing import (
+    CallResponse,
+    GrpcError,
+    ResponseStream,
+    Status,
+    to_grpc_error,
+)
+from coterie.agent.grpc.health import HealthHandler
+from coterie.agent.grpc.reflection import ReflectionHandler
 from coterie.agent.grpc.streaming import Messages
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import TOKEN, Need, who
 from coterie.node.node import Node
 
 
-class Calls:
-    """All calls of one node.
+class Dispatcher:
+    """Routes a node's gRPC calls to the service handlers.
 
-    A call `GetEntries` is the method `get_entries` of its service's handler. It returns a message,
-    or an iterator over `Messages` if the `.proto` file says `returns (stream …)`. Where the client
-    sends a stream too, the method gets one message at a time, and returns one.
+    The RPC `GetEntries` maps to the handler method `get_entries`. A method returns a message, or a
+    `Messages` generator if the RPC is declared with `returns (stream …)`. For bidirectional
+    streams, the method is called once per request message and returns one response.
     """
 
     def __init__(self, node: Node) -> None:
         self._audit = node.config.audit
         self._handlers = {
-            "coterie.v1.Members": MemberCalls(node),
-            "coterie.v1.Data": DataCalls(node),
-            "coterie.v1.Messages": MessageCalls(node),
-            "coterie.v1.Coordination": CoordinationCalls(node),
-            "grpc.health.v1.Health": HealthCalls(node),
-            "grpc.reflection.v1.ServerReflection": ReflectionCalls(),
+            "coterie.v1.Members": MembersHandler(node),
+            "coterie.v1.Data": DataHandler(node),
+            "coterie.v1.Messages": MessagesHandler(node),
+            "coterie.v1.Coordination": CoordinationHandler(node),
+            "grpc.health.v1.Health": HealthHandler(node),
+            "grpc.reflection.v1.ServerReflection": ReflectionHandler(),
         }
         self._services = services()
 
-    def response(self, path: str, needed: Need, request: Request) -> CallResponse:
-        """The answer to a call, which needs this of a token. The name there is the field with the
-        names that a prefix is for, `*` if the call tells of none.
+    def response(self, path: str, required: Need, request: Request) -> CallResponse:
+        """Return the ASGI response that runs the RPC at `path`.
+
+        `required` gives the token scope and the request field whose names must match the token's
+        prefix. The field is `*` if the RPC exposes no names.
         """
         _, service, name = path.split("/")
         method = self._services[service].methods_by_name[name]
         handler = getattr(self._handlers[service], re.sub("(?<!^)(?=[A-Z])", "_", name).lower())
         kind, _ = method_types(method)
-        each = method.client_streaming
+        bidirectional = method.client_streaming
         token: Token | None = request.scope.get(TOKEN)
-        scope, named = request.scope, needed.name
-        is_noted = needed.scope != "read" and self._audit is not None
+        scope, name_field = request.scope, required.name
+        is_audited = required.scope != "read" and self._audit is not None
 
-        async def serve(message: bytes) -> bytes | AnswerFrames:
-            request = _parsed(kind, message)
-            names = () if named == "*" else _values(request, named)
-            if token is not None and (why := token.refusal(needed.scope, lambda: names)):
-                raise Failure(Status.PERMISSION_DENIED, why)
-            if is_noted:
-                answer = await self._noted(
-                    scope, name.lower(), _values(request, named), handler(request)
+        async def serve(message: bytes) -> bytes | ResponseStream:
+            request = _deserialize(kind, message)
+            names = () if name_field == "*" else _values(request, name_field)
+            if token is not None and (why := token.refusal(required.scope, lambda: names)):
+                raise GrpcError(Status.PERMISSION_DENIED, why)
+            if is_audited:
+                response = await self._call_audited(
+                    scope, name.lower(), _values(request, name_field), handler(request)
                 )
             else:
-                answer = await handler(request)
-            if method.server_streaming and not each:
-                return _packed(answer)
-            packed: bytes = answer.SerializeToString()
-            return packed
+                response = await handler(request)
+            if method.server_streaming and not bidirectional:
+                return _serialize_stream(response)
+            serialized: bytes = response.SerializeToString()
+            return serialized
 
-        return CallResponse(serve, answers_each=each)
+        return CallResponse(serve, bidirectional=bidirectional)
 
-    async def _noted(
-        self, scope: Scope, do: str, names: Iterator[str], answer: Awaitable[Any]
+    async def _call_audited(
+        self, scope: Scope, action: str, names: Iterator[str], response: Awaitable[Any]
     ) -> Any:
-        """The answer to a call for a change, once the audit log has that."""
+        """Await a write handler and record the outcome in the audit log before returning."""
         from coterie.agent.auditing.log import audit_at
 
         assert self._audit is not None
         result = "no answer"
         try:
-            answered = await answer
+            message = await response
             result = "OK"
-        except (Failure, Problem) as error:
-            result = failure_of(error).status.name
+        except (GrpcError, Problem) as error:
+            result = to_grpc_error(error).status.name
             raise
         finally:
             for name in dict.fromkeys(names):
-                await audit_at(self._audit).record(who(scope), "grpc", do, "", name, result=result)
-        return answered
+                await audit_at(self._audit).record(
+                    who(scope), "grpc", action, "", name, result=result
+                )
+        return message
 
 
-def _parsed(kind: Any, message: bytes) -> Any:
+def _deserialize(kind: Any, message: bytes) -> Any:
     try:
         return kind.FromString(message)
     except DecodeError:
-        what = f"the message is no {kind.DESCRIPTOR.full_name}, or nested too deeply"
-        raise Failure(Status.INVALID_ARGUMENT, what) from None
+        what = f"cannot decode {kind.DESCRIPTOR.full_name}: malformed or nested too deeply"
+        raise GrpcError(Status.INVALID_ARGUMENT, what) from None
 
 
-async def _packed(messages: Messages) -> AnswerFrames:
+async def _serialize_stream(messages: Messages) -> ResponseStream:
     async with aclosing(messages):
         async for message in messages:
             yield message.SerializeToString()
 
 
 def _values(message: Any, field: str) -> Iterator[str]:
-    """The texts in a field. It may be repeated, or lie in a repeated one, as `changes.name`."""
+    """Yield the strings at the dotted path `field`, such as `changes.name`, expanding repeats."""
     name, _, rest = field.partition(".")
     value = getattr(message, name)
-    for each in [value] if isinstance(value, str) else value:
-        yield from _values(each, rest) if rest else [each]
+    for item in [value] if isinstance(value, str) else value:
+        yield from _values(item, rest) if rest else [item]

@@ -1,8 +1,8 @@
-"""gRPC over HTTP/2, without its messages: one request with its frames, its deadline and its status.
+"""The gRPC transport: message framing, deadlines and status trailers, independent of protobuf.
 
-The format is "gRPC over HTTP2" (PROTOCOL-HTTP2.md of gRPC). A call is a POST whose body has one
-frame for each message: whether it is compressed, its length, and the message. So has the answer,
-and its trailers have the status.
+The format is specified in gRPC's PROTOCOL-HTTP2.md. A call is a POST whose body has one frame per
+message, consisting of a compression flag, a length and the message. The response body has the same
+format, and the status is sent in the trailers.
 """
 
 from __future__ import annotations
@@ -27,74 +27,74 @@ from coterie.crdt.errors import OverLimit
 from coterie.node.errors import DiskError, NodeBusy, NodeClosed, SyncTimeout
 from coterie.node.log_events import log_event
 
-MESSAGE_TEXT_MAX = 1000
-"""The most bytes that are told of an error: clients take 8 KiB of trailers."""
+MAX_ERROR_MESSAGE_BYTES = 1000
+"""Error messages are truncated to this length, because clients accept only 8 KiB of trailers."""
 
 UNQUOTED = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
-"""The characters that stand for themselves in ``grpc-message``."""
+"""The characters that are not percent-encoded in ``grpc-message``."""
 
 SEND = "coterie.send"
-"""Where the scope of a request has the function that still sends when the answer is broken off."""
+"""ASGI scope key of a `send` function that still works after the response has been aborted."""
 
 REVOKED = "coterie.revoked"
-"""What the scope of a request has when its answer is broken off because its token has ended."""
+"""ASGI scope key that is present if the response was aborted because its token became invalid."""
 
-GOODBYE_SECONDS = 1.0
-"""Seconds to tell a client that its call is broken off."""
+ABORT_TIMEOUT_SECONDS = 1.0
+"""Maximum time to spend sending the status of an aborted call."""
 
-HEAD_BYTES = 5
-"""The bytes before each message."""
+FRAME_HEADER_BYTES = 5
+"""Size of the compression flag and length that precede each message."""
 
-UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+SECONDS_PER_UNIT = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 """The units of ``grpc-timeout``, in seconds."""
 
-GZIP = 31
-"""Has zlib read the format of gzip."""
+GZIP_WBITS = 31
+"""The zlib `wbits` value that selects the gzip format."""
 
-AnswerFrames = AsyncGenerator[bytes, None]
-"""The messages of an answer."""
+ResponseStream = AsyncGenerator[bytes, None]
+"""The serialized messages of a streaming response."""
 
-Serve = Callable[[bytes], Awaitable[bytes | AnswerFrames]]
-"""Takes the message of a call and returns that of its answer, or those of a stream. The client is
-told that the call has begun when this returns: then a subscription is made.
+Serve = Callable[[bytes], Awaitable[bytes | ResponseStream]]
+"""Handles a serialized request and returns a serialized response or a response stream. Initial
+metadata is sent only after the function returns, so a client that has it is already subscribed.
 """
 
 
 def is_call(scope: Scope) -> bool:
-    """Whether a request is a gRPC call. Only HTTP/2 has trailers."""
+    """Return whether the request is a gRPC call, which requires HTTP/2 for its trailers."""
     kind = Headers(scope=scope).get("content-type", "")
     has_trailers = "http.response.trailers" in scope.get("extensions", {})
     return has_trailers and re.fullmatch(r"application/grpc(\+proto)?( *;.*)?", kind) is not None
 
 
 class Stage(Enum):
-    """How far an answer has come."""
+    """How much of a response has been sent."""
 
     NEW = "nothing was sent"
-    BEGUN = "messages may follow"
-    TOLD = "the status is missing"
+    HEADERS_SENT = "messages may follow"
+    BODY_SENT = "the status is missing"
     ENDED = "all was sent"
 
 
 class CallResponse(Response):
-    """The answer to a gRPC call."""
+    """An ASGI response that runs a gRPC call."""
 
-    def __init__(self, serve: Serve, *, answers_each: bool = False) -> None:
-        """With `answers_each`, the client may send many messages, each after the last answer."""
+    def __init__(self, serve: Serve, *, bidirectional: bool = False) -> None:
+        """Wrap `serve`. If `bidirectional`, each of several requests gets its own response."""
         super().__init__()
         self._serve = serve
-        self._answers_each = answers_each
+        self._bidirectional = bidirectional
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one call, and stop when its client has gone or its deadline has passed."""
-        headers, outgoing = Headers(scope=scope), Outgoing(send)
-        incoming = Incoming(headers.get("grpc-encoding", "identity"))
+        """Run the call until it completes, the client disconnects or the deadline passes."""
+        headers, writer = Headers(scope=scope), ResponseWriter(send)
+        decoder = FrameDecoder(headers.get("grpc-encoding", "identity"))
         try:
             with trio.move_on_after(_timeout(headers.get("grpc-timeout"))) as deadline:
-                if self._answers_each:
+                if self._bidirectional:
                     while (chunk := await receive())["type"] != "http.disconnect":
-                        for message in incoming.messages(chunk.get("body", b"")):
-                            await self._answer(message, outgoing)
+                        for message in decoder.messages(chunk.get("body", b"")):
+                            await self._respond(message, writer)
                         if not chunk.get("more_body", False):
                             break
                 else:
@@ -102,76 +102,77 @@ class CallResponse(Response):
                     body = await whole_body(scope, receive)
                     if isinstance(body, Problem):
                         raise body
-                    messages = [*incoming.messages(body)]
+                    messages = [*decoder.messages(body)]
                     if len(messages) != 1:
-                        what = f"the call takes one message, not {len(messages)}"
-                        raise Failure(Status.INVALID_ARGUMENT, what)
-                    await self._answer(messages[0], outgoing)
-                incoming.check_is_over()
+                        detail = f"expected exactly one request message, got {len(messages)}"
+                        raise GrpcError(Status.INVALID_ARGUMENT, detail)
+                    await self._respond(messages[0], writer)
+                decoder.check_complete()
             if deadline.cancelled_caught:
-                raise Failure(Status.DEADLINE_EXCEEDED, "the deadline of the call has passed")
-        except Exception as error:  # noqa: BLE001  # the client hears of it, and the log
-            failure = failure_of(error)
-            await outgoing.end(failure.status, failure.message)
+                raise GrpcError(Status.DEADLINE_EXCEEDED, "deadline exceeded")
+        except Exception as error:  # noqa: BLE001  # Reported to the client as a status.
+            failure = to_grpc_error(error)
+            await writer.end(failure.status, failure.message)
         else:
-            await outgoing.end(Status.OK)
+            await writer.end(Status.OK)
         finally:
-            if not outgoing.ended:  # the token is not valid any more, or the agent ends
-                with trio.move_on_after(GOODBYE_SECONDS, shield=True):
-                    await outgoing.break_off(scope.get(SEND, send), revoked=REVOKED in scope)
+            if not writer.ended:
+                # The task was cancelled: the token was revoked or the agent is shutting down.
+                with trio.move_on_after(ABORT_TIMEOUT_SECONDS, shield=True):
+                    await writer.abort(scope.get(SEND, send), revoked=REVOKED in scope)
 
-    async def _answer(self, message: bytes, outgoing: Outgoing) -> None:
-        answered = await self._serve(message)
-        if isinstance(answered, bytes):
-            await outgoing.send(answered, more=self._answers_each)
+    async def _respond(self, message: bytes, writer: ResponseWriter) -> None:
+        result = await self._serve(message)
+        if isinstance(result, bytes):
+            await writer.send(result, more=self._bidirectional)
             return
-        async with aclosing(answered) as answers:
-            await outgoing.begin()
-            async for answer in answers:
-                await outgoing.send(answer)
+        async with aclosing(result) as responses:
+            await writer.begin()
+            async for response in responses:
+                await writer.send(response)
                 await trio.lowlevel.checkpoint()
 
 
 class Refusal(Response):
-    """The answer to a call that is refused. All of its body must have been read."""
+    """The response to a rejected call. The request body must have been read completely."""
 
-    def __init__(self, error: Failure | Problem) -> None:
+    def __init__(self, error: GrpcError | Problem) -> None:
         super().__init__()
-        self._failure = failure_of(error)
+        self._failure = to_grpc_error(error)
 
     async def __call__(self, _: Scope, __: Receive, send: Send) -> None:
-        await Outgoing(send).end(self._failure.status, self._failure.message)
+        await ResponseWriter(send).end(self._failure.status, self._failure.message)
 
 
-class Incoming:
-    """The body of a call, as far as it has come."""
+class FrameDecoder:
+    """Splits a request body into messages as it arrives."""
 
     def __init__(self, encoding: str) -> None:
-        """`encoding` is how its messages are compressed, if they are."""
+        """Create a decoder. `encoding` is the value of the ``grpc-encoding`` header."""
         self._encoding = encoding
         self._data = bytearray()
 
     def messages(self, data: bytes) -> Iterator[bytes]:
-        """The messages that are whole now, with the data that follows."""
+        """Append `data` to the buffer and yield every complete message."""
         self._data += data
-        while len(self._data) >= HEAD_BYTES:
-            end = HEAD_BYTES + int.from_bytes(self._data[1:HEAD_BYTES], "big")
-            if end - HEAD_BYTES > BODY_BYTES_MAX:
+        while len(self._data) >= FRAME_HEADER_BYTES:
+            end = FRAME_HEADER_BYTES + int.from_bytes(self._data[1:FRAME_HEADER_BYTES], "big")
+            if end - FRAME_HEADER_BYTES > BODY_BYTES_MAX:
                 raise _too_large()
             if len(self._data) < end:
                 break
-            is_packed, message = self._data[0], bytes(self._data[HEAD_BYTES:end])
+            is_compressed, message = self._data[0], bytes(self._data[FRAME_HEADER_BYTES:end])
             del self._data[:end]
-            yield _unpacked(message, self._encoding) if is_packed else message
+            yield _decompress(message, self._encoding) if is_compressed else message
 
-    def check_is_over(self) -> None:
-        """Refuse a body that ends within a message."""
+    def check_complete(self) -> None:
+        """Raise `GrpcError` if the body ended in the middle of a message."""
         if self._data:
-            raise Failure(Status.INVALID_ARGUMENT, "the last message of the call is not whole")
+            raise GrpcError(Status.INVALID_ARGUMENT, "the last request message is truncated")
 
 
-class Outgoing:
-    """The answer to one call, as far as it was sent."""
+class ResponseWriter:
+    """Sends the headers, messages and trailers of a response in order."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -179,11 +180,11 @@ class Outgoing:
 
     @property
     def ended(self) -> bool:
-        """Whether the client has the status."""
+        """Whether the status has been sent."""
         return self._stage == Stage.ENDED
 
     async def begin(self) -> None:
-        """Send the initial metadata, once."""
+        """Send the initial metadata unless it has already been sent."""
         if self._stage == Stage.NEW:
             headers = [
                 (b"content-type", b"application/grpc"),
@@ -191,76 +192,79 @@ class Outgoing:
             ]
             start = {"type": "http.response.start", "status": 200, "headers": headers}
             await self._send(start | {"trailers": True})
-            self._stage = Stage.BEGUN
+            self._stage = Stage.HEADERS_SENT
 
     async def send(self, message: bytes, *, more: bool = True) -> None:
-        """Send a message, after which `more` may follow."""
+        """Send `message`, and end the body unless `more` is true."""
         await self.begin()
         body = b"\0" + len(message).to_bytes(4, "big") + message
         await self._send({"type": "http.response.body", "body": body, "more_body": more})
-        self._stage = Stage.BEGUN if more else Stage.TOLD
+        self._stage = Stage.HEADERS_SENT if more else Stage.BODY_SENT
 
     async def end(self, status: Status, message: str = "") -> None:
-        """Send the status: nothing follows it."""
+        """Finish the response by sending the status trailers."""
         await self.begin()
-        if self._stage == Stage.BEGUN:
+        if self._stage == Stage.HEADERS_SENT:
             await self._send({"type": "http.response.body", "body": b"", "more_body": False})
-            self._stage = Stage.TOLD
+            self._stage = Stage.BODY_SENT
         headers = [(b"grpc-status", b"%d" % status)]
         if message:
-            text = message.encode(errors="replace")[:MESSAGE_TEXT_MAX].decode(errors="ignore")
+            text = message.encode(errors="replace")[:MAX_ERROR_MESSAGE_BYTES].decode(
+                errors="ignore"
+            )
             headers.append((b"grpc-message", quote(text, safe=UNQUOTED).encode()))
         await self._send({"type": "http.response.trailers", "headers": headers})
         self._stage = Stage.ENDED
 
-    async def break_off(self, send: Send, *, revoked: bool) -> None:
-        """End the call with another function: over HTTP/2, a client waits for its end. It is not to
-        try again with a token that was `revoked`.
+    async def abort(self, send: Send, *, revoked: bool) -> None:
+        """Finish a cancelled call through `send`, so that the HTTP/2 client does not hang.
+
+        If the token was `revoked`, use a status that stops the client from retrying.
         """
         self._send = send
         if revoked:
             await self.end(Status.UNAUTHENTICATED, "the token is no longer valid")
         else:
-            await self.end(Status.UNAVAILABLE, "the agent has broken off the call")
+            await self.end(Status.UNAVAILABLE, "the agent aborted the call")
 
 
-def _unpacked(message: bytes, encoding: str) -> bytes:
-    """A compressed message as it was."""
+def _decompress(message: bytes, encoding: str) -> bytes:
+    """Decompress `message`, enforcing the size limit on the output."""
     if encoding == "identity":
-        raise Failure(Status.INTERNAL, "a message is compressed, and no grpc-encoding says how")
+        raise GrpcError(Status.INTERNAL, "compressed message without a grpc-encoding header")
     if encoding != "gzip":
-        raise Failure(Status.UNIMPLEMENTED, f"messages are taken with gzip, not with {encoding!r}")
-    unpacking = zlib.decompressobj(GZIP)
+        raise GrpcError(Status.UNIMPLEMENTED, f"grpc-encoding must be gzip, got {encoding!r}")
+    decompressor = zlib.decompressobj(GZIP_WBITS)
     try:
-        found = unpacking.decompress(message, BODY_BYTES_MAX + 1)
+        found = decompressor.decompress(message, BODY_BYTES_MAX + 1)
     except zlib.error:
-        raise Failure(Status.INTERNAL, "a compressed message is damaged") from None
+        raise GrpcError(Status.INTERNAL, "a compressed message is corrupt") from None
     if len(found) > BODY_BYTES_MAX:
         raise _too_large()
-    if not unpacking.eof:
-        raise Failure(Status.INTERNAL, "a compressed message is damaged")
+    if not decompressor.eof:
+        raise GrpcError(Status.INTERNAL, "a compressed message is corrupt")
     return found
 
 
-def _too_large() -> Failure:
-    return Failure(Status.RESOURCE_EXHAUSTED, f"a message has more than {BODY_BYTES_MAX} bytes")
+def _too_large() -> GrpcError:
+    return GrpcError(Status.RESOURCE_EXHAUSTED, f"a message has more than {BODY_BYTES_MAX} bytes")
 
 
 def _timeout(header: str | None) -> float:
-    """The seconds that a client gives a call."""
+    """Parse a ``grpc-timeout`` header into seconds. A missing header means no deadline."""
     if header is None:
         return float("inf")
     found = re.fullmatch(r"([0-9]{1,8})([HMSmun])", header)
     if found is None:
-        raise Failure(Status.INVALID_ARGUMENT, f"grpc-timeout: {header!r} is no length of time")
-    return int(found[1]) * UNITS[found[2]]
+        raise GrpcError(Status.INVALID_ARGUMENT, f"invalid grpc-timeout: {header!r}")
+    return int(found[1]) * SECONDS_PER_UNIT[found[2]]
 
 
 log = logging.getLogger("coterie")
 
 
 class Status(IntEnum):
-    """The statuses of gRPC that an agent answers with."""
+    """The gRPC status codes that the agent uses."""
 
     OK = 0
     INVALID_ARGUMENT = 3
@@ -276,17 +280,17 @@ class Status(IntEnum):
     UNAUTHENTICATED = 16
 
 
-OF_HTTP = {
+STATUS_FROM_HTTP = {
     401: Status.UNAUTHENTICATED,
     403: Status.PERMISSION_DENIED,
     408: Status.DEADLINE_EXCEEDED,
     413: Status.RESOURCE_EXHAUSTED,
 }
-"""What the problems are that a request may have before its route answers it."""
+"""The gRPC status for each HTTP error that can occur before the handler runs."""
 
 
-class Failure(Exception):  # noqa: N818  # a status, like `Problem`
-    """A call that ends with another status than OK."""
+class GrpcError(Exception):
+    """Ends a call with a status other than OK."""
 
     def __init__(self, status: Status, message: str) -> None:
         super().__init__(message)
@@ -295,34 +299,36 @@ class Failure(Exception):  # noqa: N818  # a status, like `Problem`
 
 
 @contextmanager
-def refusals() -> Iterator[None]:
-    """Turn errors of the data types into failures; they raise before any state changes."""
+def translate_errors() -> Iterator[None]:
+    """Convert CRDT and argument errors, which precede any state change, to `GrpcError`."""
     try:
         yield
     except NodeClosed:
         raise
     except OverLimit as error:
-        raise Failure(Status.RESOURCE_EXHAUSTED, str(error)) from None
+        raise GrpcError(Status.RESOURCE_EXHAUSTED, str(error)) from None
     except (TypeError, ValueError, OverflowError) as error:
-        raise Failure(Status.INVALID_ARGUMENT, str(error)) from None
+        raise GrpcError(Status.INVALID_ARGUMENT, str(error)) from None
     except CrdtError as error:
-        raise Failure(Status.FAILED_PRECONDITION, str(error)) from None
+        raise GrpcError(Status.FAILED_PRECONDITION, str(error)) from None
 
 
-def failure_of(error: Exception) -> Failure:
-    """What a client hears of an error. One in the agent itself has its traceback in the log."""
+def to_grpc_error(error: Exception) -> GrpcError:
+    """Return the error to send to the client. Unexpected errors are logged with a traceback."""
     match error:
-        case Failure():
+        case GrpcError():
             return error
         case Problem():
-            return Failure(OF_HTTP.get(error.status, Status.INVALID_ARGUMENT), error.detail)
+            return GrpcError(
+                STATUS_FROM_HTTP.get(error.status, Status.INVALID_ARGUMENT), error.detail
+            )
         case NodeClosed():
-            return Failure(Status.UNAVAILABLE, "the node is leaving")
+            return GrpcError(Status.UNAVAILABLE, "the node is leaving")
         case NodeBusy() | DiskError():
-            return Failure(Status.UNAVAILABLE, str(error))
+            return GrpcError(Status.UNAVAILABLE, str(error))
         case SyncTimeout():
-            text = f"{error}; the changes stay and go on replicating"
-            return Failure(Status.DEADLINE_EXCEEDED, text)
+            text = f"{error}; the changes are not rolled back and continue to replicate"
+            return GrpcError(Status.DEADLINE_EXCEEDED, text)
         case _:
             log.error("a gRPC call failed", exc_info=error, extra=log_event("grpc.failed"))
-            return Failure(Status.INTERNAL, f"{type(error).__name__} in the agent, see its log")
+            return GrpcError(Status.INTERNAL, f"{type(error).__name__} in the agent; see its log")

@@ -1,4 +1,4 @@
-"""The service `grpc.health.v1.Health`. An agent serves when ``/readyz`` is 200."""
+"""Handler for `grpc.health.v1.Health`. The status is SERVING when ``/readyz`` returns 200."""
 
 from __future__ import annotations
 
@@ -7,28 +7,28 @@ from typing import Any
 import trio
 
 from coterie.agent.grpc.descriptors import messages, services
-from coterie.agent.grpc.framing import Failure, Status
+from coterie.agent.grpc.framing import GrpcError, Status
 from coterie.agent.grpc.streaming import Messages
 from coterie.agent.http.requests import streams
 from coterie.node.node import Node
 
-LOOK_SECONDS = 0.25
-"""Seconds after which a watch looks again: a client may have one for each of its connections."""
+POLL_INTERVAL_SECONDS = 0.25
+"""Interval at which a watch polls the status. Clients may open one watch per connection."""
 
 v1 = messages("health.proto")
 
 
-class HealthCalls:
-    """The handlers for the health of an agent, and of its services, which all share it."""
+class HealthHandler:
+    """Reports the agent's health. All services share the agent's status."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self._services = {"", *services()}
 
     async def check(self, request: Any) -> Any:
-        """Whether the agent can take traffic."""
+        """Report whether the agent can accept traffic."""
         if request.service not in self._services:
-            raise Failure(Status.NOT_FOUND, f"there is no service {request.service!r}")
+            raise GrpcError(Status.NOT_FOUND, f"there is no service {request.service!r}")
         return self._health(request.service)
 
     def _health(self, service: str) -> Any:
@@ -38,13 +38,13 @@ class HealthCalls:
         return v1.HealthCheckResponse(status="SERVING" if serves else "NOT_SERVING")
 
     async def watch(self, request: Any) -> Messages:
-        """The health now, and each change of it; at times also the same again."""
+        """Stream the current status and each change, repeating it periodically as a keep-alive."""
         return self._watch(request.service)
 
     async def _watch(self, service: str) -> Messages:
         while True:
-            told = self._health(service)
-            yield told
+            sent = self._health(service)
+            yield sent
             with trio.move_on_after(streams.KEEP_ALIVE):
-                while self._health(service) == told:  # noqa: ASYNC110  # no event tells of it
-                    await trio.sleep(LOOK_SECONDS)
+                while self._health(service) == sent:  # noqa: ASYNC110  # No event to wait on.
+                    await trio.sleep(POLL_INTERVAL_SECONDS)

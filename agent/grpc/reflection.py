@@ -1,4 +1,4 @@
-"""The service `grpc.reflection.v1.ServerReflection`: which calls there are."""
+"""Handler for `grpc.reflection.v1.ServerReflection`, which describes the available RPCs."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from coterie.agent.grpc.framing import Status
 v1 = messages("reflection.proto")
 
 
-class ReflectionCalls:
-    """The handler for clients without the `.proto` files."""
+class ReflectionHandler:
+    """Serves descriptors to clients that do not have the `.proto` files."""
 
     async def server_reflection_info(self, request: Any) -> Any:
-        """An answer to one question."""
+        """Respond to one reflection request."""
         return v1.ServerReflectionResponse(
-            valid_host=request.host, original_request=request, **_answer(request)
+            valid_host=request.host, original_request=request, **_response_fields(request)
         )
 
 
-def _answer(request: Any) -> dict[str, Any]:
+def _response_fields(request: Any) -> dict[str, Any]:
     try:
         match request.WhichOneof("message_request"):
             case "list_services":
@@ -29,18 +29,18 @@ def _answer(request: Any) -> dict[str, Any]:
             case "file_by_filename":
                 file = POOL.FindFileByName(request.file_by_filename)
             case "file_containing_symbol":
-                file = _file_with(request.file_containing_symbol)
+                file = _file_containing(request.file_containing_symbol)
             case _:
-                what = "there are no extensions"
+                what = "extensions are not supported"
                 return _error(Status.UNIMPLEMENTED, what)
     except KeyError:
-        return _error(Status.NOT_FOUND, "there is no such file or symbol")
+        return _error(Status.NOT_FOUND, "no such file or symbol")
     found = v1.FileDescriptorResponse(file_descriptor_proto=[file.serialized_pb])
     return {"file_descriptor_response": found}
 
 
-def _file_with(symbol: str) -> Any:
-    """The file with a service, a method or a type."""
+def _file_containing(symbol: str) -> Any:
+    """Return the descriptor of the file that defines the service, method or type `symbol`."""
     try:
         return POOL.FindFileContainingSymbol(symbol)
     except KeyError:

@@ -1,8 +1,8 @@
-"""The services of the gRPC interface, as routes of the HTTP server.
+"""Mounts the gRPC services as routes of the HTTP server.
 
-A gRPC call is a POST to ``/SERVICE/METHOD`` over HTTP/2. The `.proto` files beside this module say
-what the calls are, and other languages generate their clients from them. protobuf takes megabytes,
-so it is imported with the first call.
+A gRPC call is a POST to ``/SERVICE/METHOD`` over HTTP/2. The `.proto` files in this package define
+the RPCs, and clients in other languages are generated from them. protobuf uses megabytes of memory,
+so it is not imported until the first call.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from coterie.agent.grpc.framing import Failure, Refusal, Status, is_call
+from coterie.agent.grpc.framing import GrpcError, Refusal, Status, is_call
 from coterie.agent.http.requests.bodies import read_body
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Endpoint, Need, RouteFor
 from coterie.node.node import Node
 
 if TYPE_CHECKING:
-    from coterie.agent.grpc.dispatch import Calls
+    from coterie.agent.grpc.dispatch import Dispatcher
 
 NEEDS = {
     "/coterie.v1.Members/List": Need("read"),
@@ -42,37 +42,37 @@ NEEDS = {
     "/grpc.health.v1.Health/Watch": Need("read", "*"),
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": Need("read", "*"),
 }
-"""What each call needs of a token. The name that a prefix is for is in a field of its message."""
+"""For each RPC, the required token scope and the request field to match against the prefix."""
 
 
 class GrpcRoutes:
     def __init__(self, node: Node) -> None:
         self.node = node
-        self._calls: Calls | None = None
+        self._dispatcher: Dispatcher | None = None
 
     def routes(self) -> list[CallRoute]:
-        return [CallRoute(path, self.call, needed) for path, needed in NEEDS.items()]
+        return [CallRoute(path, self.call, required) for path, required in NEEDS.items()]
 
     async def call(self, request: Request) -> Response:
         path = request.scope["path"]
         if not is_call(request.scope):
-            raise Problem(415, f"{path} is for gRPC clients, over HTTP/2")
-        if self._calls is None:
+            raise Problem(415, f"{path} requires a gRPC client and HTTP/2")
+        if self._dispatcher is None:
             try:
-                from coterie.agent.grpc.dispatch import Calls
+                from coterie.agent.grpc.dispatch import Dispatcher
             except ModuleNotFoundError as error:
-                text = f"{error} at the agent; try there: pip install 'coterie[agent,grpc]'"
-                return Refusal(Failure(Status.UNIMPLEMENTED, text))
-            self._calls = Calls(self.node)
-        return self._calls.response(path, NEEDS[path], request)
+                text = f"{error} on the agent's host; try: pip install 'coterie[agent,grpc]'"
+                return Refusal(GrpcError(Status.UNIMPLEMENTED, text))
+            self._dispatcher = Dispatcher(self.node)
+        return self._dispatcher.response(path, NEEDS[path], request)
 
 
 class CallRoute(RouteFor):
-    """The route of a call, which hears in its own form that its token does not allow it."""
+    """A route that reports authorization errors to gRPC clients as a gRPC status."""
 
-    def __init__(self, path: str, endpoint: Endpoint, needed: Need) -> None:
-        """The names are compared when the message is read: see `Calls`."""
-        super().__init__(path, endpoint, "POST", Need(needed.scope, "*" if needed.name else ""))
+    def __init__(self, path: str, endpoint: Endpoint, required: Need) -> None:
+        """Create the route. `Dispatcher` checks the token's prefix after decoding the request."""
+        super().__init__(path, endpoint, "POST", Need(required.scope, "*" if required.name else ""))
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
@@ -80,5 +80,6 @@ class CallRoute(RouteFor):
         except Problem as problem:
             if not is_call(scope):
                 raise
-            await read_body(receive, 0)  # a client that still sends does not hear an answer
+            # Drain the body first, because a client that is still sending ignores the response.
+            await read_body(receive, 0)
             await Refusal(problem)(scope, receive, send)

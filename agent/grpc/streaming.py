@@ -1,4 +1,4 @@
-"""What the streams of gRPC calls have in common."""
+"""Helpers shared by the gRPC handlers, mainly for streaming responses."""
 
 from __future__ import annotations
 
@@ -8,69 +8,73 @@ from typing import Any
 
 import trio
 
-from coterie.agent.grpc.framing import Failure, Status
+from coterie.agent.grpc.framing import GrpcError, Status
 from coterie.agent.http.requests import streams
 from coterie.node.errors import NodeClosed
 from coterie.node.node import Node
 from coterie.node.subscriptions import YET
 
-TIMEOUT = 5.0
-"""Seconds in which other members have to answer, unless the client says otherwise."""
+DEFAULT_TIMEOUT_SECONDS = 5.0
+"""Default time to wait for other members to respond."""
 
-PART_BYTES = 16 * 1024
-"""Bytes of items that a message of a long answer has; other tasks run before the next one is made.
-To make one takes some milliseconds.
+BATCH_BYTES = 16 * 1024
+"""Target size of each message in a long response. Building a message of this size takes a few
+milliseconds, and other tasks run between messages.
 """
 
 Messages = AsyncGenerator[Any, None]
 """The messages of a stream."""
 
 
-class ServiceCalls:
-    """The calls of one service: a method for each."""
+class ServiceHandler:
+    """Base class for the handler of a gRPC service, which has one method per RPC."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
 
 
-def parts(items: Iterable[Any], make: Callable[[list[Any]], Any]) -> Iterator[Any]:
-    """Messages that `make` makes of the items, with some of them in each."""
-    part: list[Any] = []
+def batched(items: Iterable[Any], make: Callable[[list[Any]], Any]) -> Iterator[Any]:
+    """Group `items` into batches of about `BATCH_BYTES` and yield `make(batch)` for each."""
+    batch: list[Any] = []
     size = 0
     for item in items:
-        part.append(item)
+        batch.append(item)
         size += item.ByteSize()
-        if size >= PART_BYTES:
-            yield make(part)
-            part, size = [], 0
-    if part:
-        yield make(part)
+        if size >= BATCH_BYTES:
+            yield make(batch)
+            batch, size = [], 0
+    if batch:
+        yield make(batch)
 
 
 def timeout(request: Any) -> float:
-    """The `timeout_seconds` of a request, to be checked before anything happens."""
+    """Validate and return the request's `timeout_seconds`. Call this before any side effects."""
     seconds: float = request.timeout_seconds
     if not request.HasField("timeout_seconds"):
-        return TIMEOUT
+        return DEFAULT_TIMEOUT_SECONDS
     if not 0 <= seconds < math.inf:
-        raise Failure(Status.INVALID_ARGUMENT, f"timeout_seconds: {seconds} is no time to wait")
+        raise GrpcError(
+            Status.INVALID_ARGUMENT,
+            f"timeout_seconds: must be finite and non-negative, got {seconds}",
+        )
     return seconds
 
 
 async def stream(messages: Iterable[Any]) -> Messages:
-    """Messages that are made as they are sent."""
+    """Turn `messages` into an async generator, consuming it lazily."""
     for message in messages:
         yield message
 
 
-async def told(
-    reader: AsyncIterator[Any],
-    tell: Callable[[Any], Iterator[Any]],
-    nothing: Any,
+async def stream_events(
+    subscription: AsyncIterator[Any],
+    to_messages: Callable[[Any], Iterator[Any]],
+    keep_alive: Any,
     first: Iterable[Any] = (),
 ) -> Messages:
-    """The `first` messages, and then those that `tell` makes of each item of a reader, until its
-    node leaves, which is a `NodeClosed`. While there is no item, `nothing` is sent at times.
+    """Yield the `first` messages, then `to_messages(item)` for each item of `subscription`.
+
+    Yields `keep_alive` periodically while idle. Raises `NodeClosed` when the node leaves.
     """
     for message in first:
         yield message
@@ -78,8 +82,8 @@ async def told(
         item: Any = YET
         with trio.move_on_after(streams.KEEP_ALIVE):
             try:
-                item = await anext(reader)
+                item = await anext(subscription)
             except StopAsyncIteration:
                 raise NodeClosed("the node has left") from None
-        for message in (nothing,) if item is YET else tell(item):
+        for message in (keep_alive,) if item is YET else to_messages(item):
             yield message

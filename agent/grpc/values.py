@@ -1,4 +1,4 @@
-"""Plain data as messages, and back."""
+"""Conversion between Python values and `coterie.v1.Value` messages."""
 
 from __future__ import annotations
 
@@ -6,38 +6,45 @@ from collections.abc import Mapping
 from typing import Any
 
 from coterie.agent.grpc.descriptors import messages
-from coterie.agent.grpc.framing import Failure, Status
+from coterie.agent.grpc.framing import GrpcError, Status
 from coterie.crdt.values import element_to_key
 from coterie.node.json_values import plain_key
 
 v1 = messages("coterie.proto")
 
-INT_MAX = 2**63 - 1
+MAX_INT64 = 2**63 - 1
 
-LEVELS_MAX = 30
-"""Values within values that clients can read: they take 100 levels of messages, and a map has three
-for each of its own.
+MAX_NESTING_DEPTH = 30
+"""Maximum nesting depth that clients can decode. They accept 100 levels of messages, and each
+nested map takes three.
 """
 
 
 def to_message(value: Any) -> Any:
-    """A replicated value as a `Value`."""
+    """Convert a Python value to a `Value` message.
+
+    Args:
+        value: None, a bool, number, string or bytes object, or a collection of such values.
+
+    Raises:
+        GrpcError: `value` is nested more than 30 levels deep.
+    """
     message = v1.Value()
     fill(message, value)
     return message
 
 
-def fill(message: Any, value: Any, levels: int = LEVELS_MAX) -> None:
-    """Make an empty `Value` stand for this value. What lies within it is not copied."""
+def fill(message: Any, value: Any, levels: int = MAX_NESTING_DEPTH) -> None:
+    """Write `value` into the empty `Value` `message` in place, to avoid copying submessages."""
     if not levels:
-        text = f"a value is nested in more than {LEVELS_MAX} levels, which gRPC clients cannot read"
-        raise Failure(Status.FAILED_PRECONDITION, text)
+        text = f"gRPC clients cannot read a value nested in more than {MAX_NESTING_DEPTH} levels"
+        raise GrpcError(Status.FAILED_PRECONDITION, text)
     match value:
         case None:
             message.SetInParent()
         case bool():
             message.bool_value = value
-        case int() if value > INT_MAX:
+        case int() if value > MAX_INT64:
             message.uint_value = value
         case int():
             message.int_value = value
@@ -58,7 +65,7 @@ def fill(message: Any, value: Any, levels: int = LEVELS_MAX) -> None:
 
 
 def from_message(message: Any) -> Any:
-    """What a `Value` stands for."""
+    """Convert a `Value` message to a Python value. A message with no field set becomes None."""
     kind = message.WhichOneof("kind")
     if kind is None:
         return None

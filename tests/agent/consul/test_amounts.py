@@ -1,16 +1,16 @@
-"""Consul's interface where there is much of something, or several clients at once."""
+"""Tests of the Consul API with large inputs and concurrent clients."""
 
 from functools import partial
 
 import trio
 
-from coterie.agent.consul import blocking_queries as answers
-from coterie.agent.consul.blocking_queries import AnswerCache, Changes, Found
-from coterie.agent.consul.endpoints import _places
+from coterie.agent.consul import blocking_queries
+from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
+from coterie.agent.consul.endpoints import _route_candidates
 from tests.agent.discovery.listeners import doors, until
 
 
-async def test_all_keys_with_a_prefix_are_deleted_however_many_there_are():
+async def test_recursive_delete_spans_multiple_batches():
     async with doors() as agent:
         entries = agent.node.map("consul.kv")
         for number in range(300):
@@ -20,28 +20,28 @@ async def test_all_keys_with_a_prefix_are_deleted_however_many_there_are():
         assert list(entries) == ["new"]
 
 
-async def test_a_key_may_have_thousands_of_slashes():
+async def test_key_can_contain_thousands_of_slashes():
     async with doors() as agent:
         key = "a/" * 1500
         assert (await agent.ask("PUT", f"kv/{key}", "x")).value is True
         assert await agent.get(f"kv/{key}?keys") == [key]
-    assert len([*_places(key, 4)]) == 6
+    assert len([*_route_candidates(key, 4)]) == 6
 
 
-async def test_long_questions_count_for_the_room_that_answers_have(monkeypatch):
-    monkeypatch.setattr(answers, "KEPT_BYTES", 100_000)
-    kept = AnswerCache(Changes(), lambda: False)
+async def test_cache_size_limit_includes_keys(monkeypatch):
+    monkeypatch.setattr(blocking_queries, "MAX_CACHE_BYTES", 100_000)
+    cache = ResponseCache(ChangeTracker(), lambda: False)
 
     async def find():
-        return Found([])
+        return Result([])
 
     for number in range(50):
-        await kept.get(f"{number}{'x' * 10_000}", ["topic"], find)
-    assert len(kept._kept) < 10
+        await cache.get(f"{number}{'x' * 10_000}", ["topic"], find)
+    assert len(cache._entries) < 10
 
 
-async def test_the_services_of_a_node_are_all_that_it_has():
-    """Also those of which another member has a worker."""
+async def test_node_endpoints_list_instances_shared_with_other_members():
+    """A node lists an instance even if another member has registered the same address."""
     async with doors() as a, doors(name="b", join=[str(a.node.address)]) as b:
         for agent in (a, b):
             check = {"TTL": "1h", "Status": "passing"}
@@ -59,7 +59,7 @@ async def test_the_services_of_a_node_are_all_that_it_has():
             assert (check["Node"], check["CheckID"]) == (name, "service:web")
 
 
-async def test_each_of_two_clients_hears_of_its_own_event():
+async def test_concurrent_event_fires_each_return_their_own_event():
     async with doors() as agent, trio.open_nursery() as nursery:
         fired = {}
 
@@ -72,7 +72,7 @@ async def test_each_of_two_clients_hears_of_its_own_event():
         assert len({each["ID"] for each in fired.values()}) == 8
 
 
-async def test_checks_that_are_no_list_are_refused():
+async def test_registration_rejects_non_list_checks():
     async with doors() as agent:
         reply = await agent.ask("PUT", "agent/service/register", '{"Name": "x", "Checks": 5}')
-        assert (reply.status, b"no list" in reply.body) == (400, True)
+        assert (reply.status, b"must be a list" in reply.body) == (400, True)

@@ -1,4 +1,4 @@
-"""Consul's HTTP interface, as its clients use it."""
+"""Tests of the Consul HTTP API from a client's point of view."""
 
 import json
 from base64 import b64decode
@@ -13,21 +13,21 @@ import trio
 from coterie import Config, Node
 from coterie.agent.access import tokens
 from coterie.agent.consul import application
-from coterie.agent.consul.blocking_queries import AnswerCache, Changes, Found
-from coterie.node.service_definitions import CHECKS_MAX
-from tests.agent.discovery.listeners import doors, parked, received, until
+from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
+from coterie.node.service_definitions import MAX_CHECKS
+from tests.agent.discovery.listeners import count_blocked_queries, doors, read_response, until
 
 WEB = {"Name": "web", "ID": "web/1", "Port": 80, "Tags": ["x", "y"], "Meta": {"zone": "eu"}}
-A_LINK = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}
+CROSS_SITE_NAVIGATION = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}
 TTL = {"Check": {"TTL": "60s", "Status": "passing"}}
 
 
 def without_indexes(row):
-    """A row as it is in every answer."""
+    """Return `row` without the index fields, which vary between responses."""
     return {key: value for key, value in row.items() if key not in ("CreateIndex", "ModifyIndex")}
 
 
-async def test_a_registered_service_is_found_in_every_list():
+async def test_registered_service_appears_in_every_listing():
     async with doors(tags={"rack": "7"}) as agent:
         await agent.put("agent/service/register", WEB | TTL | {"Weights": {"Passing": 5}})
 
@@ -73,9 +73,9 @@ async def test_a_registered_service_is_found_in_every_list():
         assert await get("catalog/node/nobody") is None
         own = entry["Service"] | {"Datacenter": "dc1"}
         assert await get("agent/services") == {"web/1": own}
-        its = await agent.ask("GET", "agent/service/web/1")
-        has_hash = own | {"ContentHash": its.headers["x-consul-contenthash"]}
-        assert without_indexes(its.value) == has_hash
+        reply = await agent.ask("GET", "agent/service/web/1")
+        has_hash = own | {"ContentHash": reply.headers["x-consul-contenthash"]}
+        assert without_indexes(reply.value) == has_hash
         assert await get("agent/checks") == {"service:web/1": check}
         assert await get("catalog/datacenters") == ["dc1"]
         assert await get("status/leader") == str(agent.node.address)
@@ -85,14 +85,14 @@ async def test_a_registered_service_is_found_in_every_list():
         assert me["Config"]["NodeName"] == me["Member"]["Name"] == "a"
         assert await get("agent/members") == [me["Member"]]
         assert (await get("agent/host"))["Host"]["hostname"]
-        ((place,),) = ((await get("coordinate/nodes")),)
-        assert place["Node"] == "a"
-        assert await get("coordinate/node/A") == [place]
+        ((coordinate,),) = ((await get("coordinate/nodes")),)
+        assert coordinate["Node"] == "a"
+        assert await get("coordinate/node/A") == [coordinate]
         assert (await agent.ask("GET", "coordinate/node/b")).status == 404
 
 
-async def test_the_distance_of_two_others_follows_from_their_coordinates():
-    """By the formula that Consul's clients have."""
+async def test_coordinates_reproduce_rtt_between_other_members():
+    """The distance is computed with the formula that Consul clients use."""
 
     def distance(one, other):
         between = dist(one["Vec"], other["Vec"]) + one["Height"] + other["Height"]
@@ -104,7 +104,7 @@ async def test_the_distance_of_two_others_follows_from_their_coordinates():
             await stack.enter_async_context(doors(name=name, join=[str(a.node.address)]))
 
         async def agrees():
-            """They move with every probe, also between these two questions."""
+            """Compare both estimates. A probe between the two reads can make them differ."""
             known = {row["Node"]: row["Coord"] for row in await a.get("coordinate/nodes")}
             if known.keys() != {"a", "b", "c"}:
                 return False
@@ -113,7 +113,7 @@ async def test_the_distance_of_two_others_follows_from_their_coordinates():
         await until(agrees)
 
 
-async def test_services_are_selected_by_tags_health_and_filters():
+async def test_health_endpoint_filters_by_tag_status_and_expression():
     async with doors() as agent:
         await agent.put("agent/service/register", WEB | {"ID": "1"})
         failing = {"Checks": [{"TTL": "60s"}], "Tags": ["x"], "ID": "2", "Port": 81}
@@ -139,22 +139,22 @@ async def test_services_are_selected_by_tags_health_and_filters():
             assert b"filter" in reply.body
 
 
-async def test_services_are_found_in_any_letter_case():
+async def test_service_lookup_is_case_insensitive():
     async with doors() as agent:
         first = await agent.ask("GET", "health/service/ORDERSERVICE")
         assert first.value == []
-        answers = []
+        results = []
 
         async def wait():
             path = f"health/service/ORDERSERVICE?index={first.index}&wait=60s"
-            answers.append(await agent.get(path))
+            results.append(await agent.get(path))
 
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait)
-                await until(parked)
+                await until(count_blocked_queries)
                 agent.node.services.register("OrderService", check={"ttl": "60s"})
-        assert [entry["Service"]["Service"] for entry in answers[0]] == ["OrderService"]
+        assert [entry["Service"]["Service"] for entry in results[0]] == ["OrderService"]
         for path in ("catalog/service/orderservice", "health/checks/orderService"):
             assert len(await agent.get(path)) == 1
         agent.node.services.register("orderservice", id="2")
@@ -163,7 +163,7 @@ async def test_services_are_found_in_any_letter_case():
         assert await agent.get("catalog/services") == {"OrderService": []}
 
 
-async def test_the_instances_of_near_members_come_first(monkeypatch):
+async def test_near_parameter_sorts_instances_by_rtt(monkeypatch):
     async with doors() as a, doors(name="b", join=[str(a.node.address)]) as b:
         a.node.services.register("web", port=1)
         b.node.services.register("web", port=2)
@@ -179,15 +179,15 @@ async def test_the_instances_of_near_members_come_first(monkeypatch):
             assert [row["Node"]["Node"] for row in rows] == sorted("ab", reverse=near == "b")
 
 
-async def test_a_blocking_question_is_answered_when_its_answer_changes():
+async def test_blocking_query_returns_when_response_changes():
     async with doors() as agent, trio.open_nursery() as nursery:
         await agent.put("agent/service/register", WEB | TTL)
         first = await agent.ask("GET", "health/service/web")
-        answers, answered = [], trio.Event()
+        results, answered = [], trio.Event()
 
         async def wait():
-            question = f"health/service/web?index={first.index}&wait=1m"
-            answers.append(await agent.ask("GET", question))
+            target = f"health/service/web?index={first.index}&wait=1m"
+            results.append(await agent.ask("GET", target))
             answered.set()
 
         nursery.start_soon(wait)
@@ -195,11 +195,11 @@ async def test_a_blocking_question_is_answered_when_its_answer_changes():
         await agent.put("agent/check/pass/service:web/1?note=still+well")
         await agent.put("agent/service/register", WEB | TTL)
         assert (await agent.ask("GET", "health/service/web")).index == first.index
-        assert not answers, "nothing has changed but what the check says"
+        assert not results, "a change in check output alone must not wake the query"
         with trio.fail_after(10):
             await agent.put("agent/check/warn/service:web/1")
             await answered.wait()
-        (changed,) = answers
+        (changed,) = results
         assert changed.index > first.index
         assert changed.value[0]["Service"]["ModifyIndex"] == changed.index
         assert changed.value[0]["Checks"][1]["Status"] == "warning"
@@ -207,27 +207,27 @@ async def test_a_blocking_question_is_answered_when_its_answer_changes():
         assert changed.headers["x-consul-lastcontact"] == "0"
 
 
-async def test_an_answer_is_not_kept_when_a_change_has_not_been_noted_yet():
-    behind, value = False, "old"
-    answers = AnswerCache(Changes(), lambda: behind)
+async def test_cache_is_bypassed_while_changes_are_unrecorded():
+    is_stale, value = False, "old"
+    results = ResponseCache(ChangeTracker(), lambda: is_stale)
 
     async def get():
         async def find():
-            return Found(value)
+            return Result(value)
 
-        return await answers.get("question", ["topic"], find)
+        return await results.get("question", ["topic"], find)
 
     first = await get()
     value = "new"
     assert await get() == first
-    behind = True
+    is_stale = True
     second = await get()
     assert (second.body, second.index > first.index) == (b'"new"', True)
-    behind = False
+    is_stale = False
     assert await get() == second
 
 
-async def test_an_index_of_another_agent_or_an_earlier_run_is_answered_at_once():
+async def test_blocking_query_with_foreign_index_returns_immediately():
     async with doors() as agent:
         with trio.fail_after(10):
             reply = await agent.ask("GET", f"health/service/web?index={2**60}&wait=10m")
@@ -237,22 +237,22 @@ async def test_an_index_of_another_agent_or_an_earlier_run_is_answered_at_once()
         assert again.index == reply.index
 
 
-async def test_a_client_that_has_gone_waits_no_longer():
+async def test_blocking_query_ends_when_client_disconnects():
     async with doors() as agent:
         index = (await agent.ask("GET", "catalog/services")).index
         stream = await trio.open_tcp_stream(*agent.consul)
         request = f"GET /v1/catalog/services?index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n"
         await stream.send_all(request.encode())
-        await until(parked)
+        await until(count_blocked_queries)
         await stream.aclose()
 
         async def gone():
-            return not await parked()
+            return not await count_blocked_queries()
 
         await until(gone)
 
 
-async def test_clients_of_many_years_can_register():
+async def test_registration_accepts_legacy_client_formats():
     async with doors() as agent:
         old = {"name": "old", "port": 1, "tags": None, "script": None, "EnableTagOverride": True}
         old |= {"check": {"ttl": "1m", "deregister_critical_service_after": "90m", "NoSuch": 1}}
@@ -275,10 +275,10 @@ async def test_clients_of_many_years_can_register():
         assert await agent.get("catalog/services") == {}
 
 
-async def test_what_programs_in_go_send_for_nothing_is_nothing():
-    nothing = {"TTL": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": 0, "Name": ""}
-    nothing |= {"Args": None, "Header": {}, "Status": "", "CheckID": "0"}
-    check = nothing | {"TCP": "127.0.0.1:1", "Interval": "10s"}
+async def test_go_zero_values_are_treated_as_unset():
+    zero_values = {"TTL": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": 0, "Name": ""}
+    zero_values |= {"Args": None, "Header": {}, "Status": "", "CheckID": "0"}
+    check = zero_values | {"TCP": "127.0.0.1:1", "Interval": "10s"}
     async with doors() as agent:
         service = {"Name": "go", "Tags": ["", "v1"], "Meta": {"a": None, "b": ""}, "Check": check}
         await agent.put("agent/service/register", service)
@@ -289,7 +289,7 @@ async def test_what_programs_in_go_send_for_nothing_is_nothing():
         assert state["CheckID"] == "0"
 
 
-async def test_a_service_that_is_registered_again_keeps_the_checks_that_were_added():
+async def test_reregistration_keeps_separately_added_checks():
     async with doors() as agent:
         await agent.put("agent/service/register", WEB | TTL)
         added = {"ServiceID": "web/1", "ID": "disk", "Name": "disk", "TTL": "60s"}
@@ -298,13 +298,13 @@ async def test_a_service_that_is_registered_again_keeps_the_checks_that_were_add
         states = {row["CheckID"]: row["Status"] for row in await agent.get("health/checks/web")}
         assert states == {"service:web/1": "passing", "disk": "critical"}
         assert await agent.get("health/service/web?passing") == []
-        # Another release of the program has other checks, which have no ids either.
+        # A new release of the application may register different checks, also without IDs.
         for again in ({"Checks": [{"TTL": "60s"}, {"TTL": "50s"}]}, {}):
             await agent.put("agent/service/register", WEB | again)
             ids = sorted(row["CheckID"] for row in await agent.get("health/checks/web"))
             assert ids == ["disk", "service:web/1:1", "service:web/1:2"]
         await agent.put("agent/service/register", WEB | TTL)
-        for number in range(CHECKS_MAX - 2):
+        for number in range(MAX_CHECKS - 2):
             await agent.put("agent/check/register", added | {"ID": f"disk{number}"})
         more = {"Checks": [{"CheckID": name, "TTL": "60s"} for name in ("one", "two")]}
         refused = await agent.ask("PUT", "agent/service/register", json.dumps(WEB | more))
@@ -314,7 +314,7 @@ async def test_a_service_that_is_registered_again_keeps_the_checks_that_were_add
         assert len(await agent.get("health/service/web?passing")) == 1
 
 
-async def test_an_alias_has_the_state_of_another_service_or_member():
+async def test_alias_check_mirrors_service_or_member():
     async with doors() as a, doors(name="b", join=[str(a.node.address)]) as b:
         await a.put("agent/service/register", WEB | {"Check": {"Name": "own", "TTL": "60s"}})
 
@@ -327,7 +327,7 @@ async def test_an_alias_has_the_state_of_another_service_or_member():
         await register(b, "with-a", AliasNode="a")
         await register(b, "lost", AliasService="none")
 
-        def are(*wanted):
+        def statuses_are(*wanted):
             async def found():
                 names = ("proxy", "far", "with-a", "lost")
                 checks = [(await b.get(f"health/checks/{name}") or [{}])[0] for name in names]
@@ -335,25 +335,25 @@ async def test_an_alias_has_the_state_of_another_service_or_member():
 
             return found
 
-        await until(are("critical", "critical", "passing", "critical"))
+        await until(statuses_are("critical", "critical", "passing", "critical"))
         (check,) = await b.get("health/checks/far")
         assert (check["Type"], check["Output"]) == (
             "alias",
             "the service 'web/1' of 'a' is critical: own",
         )
         await a.put("agent/check/warn/service:web/1")
-        await until(are("warning", "warning", "passing", "critical"))
+        await until(statuses_are("warning", "warning", "passing", "critical"))
         await a.put("agent/check/pass/service:web/1")
-        await until(are("passing", "passing", "passing", "critical"))
+        await until(statuses_are("passing", "passing", "passing", "critical"))
         await a.put("agent/service/maintenance/web/1?enable=true")
-        await until(are("critical", "critical", "passing", "critical"))
+        await until(statuses_are("critical", "critical", "passing", "critical"))
         await a.put("agent/service/maintenance/web/1?enable=false")
         await a.put("agent/maintenance?enable=true")
-        await until(are("critical", "critical", "critical", "critical"))
+        await until(statuses_are("critical", "critical", "critical", "critical"))
 
 
-async def test_an_alias_of_the_machine_recovers_with_its_service():
-    """It counts for all services of the machine, and so for that which it is about."""
+async def test_host_level_alias_check_recovers_with_its_service():
+    """A host-level alias also applies to its target, which must not keep it critical."""
     async with doors() as agent:
         await agent.put("agent/service/register", WEB | TTL)
         await agent.put("agent/check/register", {"Name": "web", "AliasService": "web/1"})
@@ -373,7 +373,7 @@ async def test_an_alias_of_the_machine_recovers_with_its_service():
         await until(passes)
 
 
-async def test_services_may_have_checks_with_the_same_id():
+async def test_duplicate_check_id_is_replaced_except_for_ttl_checks():
     check = {"ID": "api", "TCP": "127.0.0.1:1", "Interval": "10s"}
     async with doors() as agent:
         for name in ("web", "db", "db"):
@@ -382,7 +382,7 @@ async def test_services_may_have_checks_with_the_same_id():
         assert ids == {"web": "api", "db": "service:db"}
         reports = {"Name": "mail", "Check": {"ID": "api", "TTL": "60s"}}
         refused = await agent.ask("PUT", "agent/service/register", json.dumps(reports))
-        assert (refused.status, b"is one of 'web'" in refused.body) == (400, True)
+        assert (refused.status, b"already belongs to 'web'" in refused.body) == (400, True)
 
 
 @pytest.mark.parametrize(
@@ -396,7 +396,7 @@ async def test_services_may_have_checks_with_the_same_id():
         ("GET", "health/service/web?passing=tRUE"),
     ],
 )
-async def test_what_says_neither_yes_nor_no_is_refused(method, path):
+async def test_invalid_boolean_parameter_is_rejected(method, path):
     async with doors() as agent:
         await agent.put("agent/service/register", WEB)
         reply = await agent.ask(method, path)
@@ -428,9 +428,9 @@ async def test_maintenance_is_a_critical_check():
         ("PUT", "agent/check/pass/service:gone", "", 404, "does not have associated TTL"),
         ("PUT", "agent/check/fail/service:gone", "", 404, "Unknown check ID"),
         ("PUT", "agent/service/deregister/gone", "", 404, "Unknown service ID"),
-        ("PUT", "agent/service/register", "{", 400, "no JSON"),
-        ("PUT", "agent/service/register", "[]", 400, "no object"),
-        ("PUT", "agent/service/register", "{}", 400, "the name of a service is empty"),
+        ("PUT", "agent/service/register", "{", 400, "invalid JSON"),
+        ("PUT", "agent/service/register", "[]", 400, "must be an object"),
+        ("PUT", "agent/service/register", "{}", 400, "the name of a service must not be empty"),
         ("PUT", "agent/service/register", '{"Name":"x","Address":"0.0.0.0"}', 400, "listens"),
         ("PUT", "agent/service/register", '{"Name":"x","Address":"[::]"}', 400, "listens"),
         (
@@ -453,7 +453,7 @@ async def test_maintenance_is_a_critical_check():
         ("GET", "acl/tokens", "", 401, "ACL support disabled"),
         ("GET", "query", "", 501, "prepared"),
         ("PUT", "agent/leave", "", 501, "coterie"),
-        ("PUT", "catalog/register", "{}", 501, "its own machine"),
+        ("PUT", "catalog/register", "{}", 501, "own host"),
         ("GET", "nothing", "", 404, "no endpoint"),
         ("DELETE", "catalog/services", "", 405, "not allowed"),
         ("GET", "catalog/services?dc=dc2", "", 500, "No path to datacenter"),
@@ -463,11 +463,11 @@ async def test_maintenance_is_a_critical_check():
         ("GET", "catalog/services?stale&consistent", "", 400, "conflicting"),
         ("GET", "health/service/", "", 400, "Missing name"),
         ("GET", "kv/", "", 400, "Missing key"),
-        ("GET", "kv/%FF", "", 400, "cannot be read"),
+        ("GET", "kv/%FF", "", 400, "invalid URL"),
         ("PUT", "event/fire/deploy?node=a", "", 501, "all members"),
     ],
 )
-async def test_what_is_refused_says_why(method, path, body, status, text):
+async def test_rejected_request_has_status_and_plain_text_reason(method, path, body, status, text):
     async with doors() as agent:
         reply = await agent.ask(method, path, body)
         assert (reply.status, text in reply.body.decode()) == (status, True), reply
@@ -475,7 +475,7 @@ async def test_what_is_refused_says_why(method, path, body, status, text):
         assert agent.node.services.own() == []
 
 
-async def test_every_answer_has_its_date_and_a_wrong_method_those_that_are_right():
+async def test_responses_have_date_and_allow_headers():
     async with doors() as agent:
         for method, path, status, allow in (
             ("DELETE", "catalog/services", 405, "GET"),
@@ -491,42 +491,42 @@ async def test_every_answer_has_its_date_and_a_wrong_method_those_that_are_right
         assert agent.node.services.own_machine_checks() == ()
 
 
-async def test_a_client_waits_for_another_row_by_the_hash_of_the_last():
+async def test_hash_based_blocking_query_returns_when_row_changes():
     async with doors() as agent, trio.open_nursery() as nursery:
         await agent.put("agent/service/register", WEB | TTL)
         first = await agent.ask("GET", "agent/service/web/1")
         known = first.headers["x-consul-contenthash"]
-        answers, answered = [], trio.Event()
+        results, answered = [], trio.Event()
 
         async def wait():
-            answers.append(await agent.get(f"agent/service/web/1?hash={known}&wait=1m"))
+            results.append(await agent.get(f"agent/service/web/1?hash={known}&wait=1m"))
             answered.set()
 
         nursery.start_soon(wait)
-        await until(parked)
+        await until(count_blocked_queries)
         await agent.put("agent/check/warn/service:web/1")
         await agent.put("agent/service/register", {"Name": "other"})
         same = await agent.ask("GET", f"agent/service/web/1?hash={known}&wait=10ms")
         assert same.value == first.value
-        assert not answers, "nothing has changed in the row"
+        assert not results, "the query must block while the row is unchanged"
         with trio.fail_after(10):
             await agent.put("agent/service/register", WEB | {"Port": 81})
             await answered.wait()
-        assert answers[0]["Port"] == 81
-        assert answers[0]["ContentHash"] != known
-        gone = f"agent/service/web/1?hash={answers[0]['ContentHash']}"
+        assert results[0]["Port"] == 81
+        assert results[0]["ContentHash"] != known
+        gone = f"agent/service/web/1?hash={results[0]['ContentHash']}"
         with trio.fail_after(10):
             async with trio.open_nursery() as waiting:
-                waiting.start_soon(ends_with, agent, gone, 404)
-                await until(parked)
+                waiting.start_soon(assert_status, agent, gone, 404)
+                await until(count_blocked_queries)
                 await agent.put("agent/service/deregister/web/1")
 
 
-async def ends_with(agent, path, status):
+async def assert_status(agent, path, status):
     assert (await agent.ask("GET", path)).status == status
 
 
-async def test_a_service_of_another_member_is_not_deregistered_here():
+async def test_deregistering_service_of_another_member_returns_404():
     async with doors() as a, doors(name="b", join=[str(a.node.address)]) as b:
         a.node.services.register("web")
         await until(partial(b.get, "catalog/service/web"))
@@ -534,7 +534,7 @@ async def test_a_service_of_another_member_is_not_deregistered_here():
         assert (reply.status, b"registered at 'a'" in reply.body) == (404, True)
 
 
-async def test_keys_are_entries_of_a_map():
+async def test_kv_store_is_backed_by_replicated_map():
     async with doors() as agent:
         entries = agent.node.map("consul.kv")
         missing = await agent.ask("GET", "kv/app/theme")
@@ -568,9 +568,9 @@ async def test_keys_are_entries_of_a_map():
         assert await agent.get("kv?keys") == ["apple"]
 
 
-async def test_a_question_for_keys_waits_for_them_alone():
+async def test_kv_blocking_query_wakes_only_for_matching_keys():
     async with doors() as agent, trio.open_nursery() as nursery:
-        answered, hear = trio.open_memory_channel(9)
+        answered, finished = trio.open_memory_channel(9)
         paths = ("kv/a?", "kv/b?recurse", "kv/c?")
 
         async def wait(path, index):
@@ -581,19 +581,19 @@ async def test_a_question_for_keys_waits_for_them_alone():
             nursery.start_soon(wait, path, (await agent.ask("GET", path)).index)
 
         async def all_wait():
-            return await parked() == len(paths)
+            return await count_blocked_queries() == len(paths)
 
         await until(all_wait)
         with trio.fail_after(10):
             agent.node.map("consul.kv")["b/c"] = "2"
-            assert await hear.receive() == "kv/b?recurse"
+            assert await finished.receive() == "kv/b?recurse"
             agent.node.map("consul.kv")["a"] = "1"
-            assert await hear.receive() == "kv/a?"
-        assert await parked() == 1
+            assert await finished.receive() == "kv/a?"
+        assert await count_blocked_queries() == 1
         nursery.cancel_scope.cancel()
 
 
-async def test_events_go_to_all_members():
+async def test_fired_events_are_broadcast_and_listed():
     async with doors() as agent:
         broadcasts = agent.node.broadcasts("deploy")
         fired = (await agent.ask("PUT", "event/fire/deploy", "v1.2")).value
@@ -611,21 +611,22 @@ async def test_events_go_to_all_members():
         assert await agent.get("event/list?name=deploy") == [fired]
         for path, last in (("", events[1]), ("?name=deploy", fired)):
             digits = last["ID"].replace("-", "")
-            index = int(digits[:16], 16) ^ int(digits[16:], 16)  # as clients find their last one
+            # Clients use this formula to identify the last event they have seen.
+            index = int(digits[:16], 16) ^ int(digits[16:], 16)
             assert (await agent.ask("GET", f"event/list{path}")).index == index
         assert (await agent.ask("GET", "event/list?name=none")).index == 1
 
 
-async def test_tokens_allow_what_they_are_for(tmp_path):
-    made = {scope: tokens.new(scope, name=scope) for scope in ("read", "write")}
-    made["web"] = tokens.new("write", prefix="web", name="web")
-    (tmp_path / "tokens").write_text("\n".join(token.line() for _, token in made.values()))
+async def test_token_scope_and_prefix_are_enforced(tmp_path):
+    issued = {scope: tokens.new(scope, name=scope) for scope in ("read", "write")}
+    issued["web"] = tokens.new("write", prefix="web", name="web")
+    (tmp_path / "tokens").write_text("\n".join(token.line() for _, token in issued.values()))
     async with doors(http_tokens=tmp_path / "tokens") as agent:
 
         async def status(method, path, token, body=""):
             return (await agent.ask(method, path, body, token)).status
 
-        read, write, web = (made[name][0] for name in ("read", "write", "web"))
+        read, write, web = (issued[name][0] for name in ("read", "write", "web"))
         assert await status("GET", "catalog/services", {}) == 403
         assert await status("GET", "catalog/services", {"X-Consul-Token": "guess"}) == 403
         assert await status("GET", "catalog/services", {"X-Consul-Token": read}) == 200
@@ -661,22 +662,22 @@ async def test_tokens_allow_what_they_are_for(tmp_path):
         ({"Host": "[::1]:8500"}, "GET", "catalog/services", 200),
         ({"Origin": "http://evil.example"}, "PUT", "kv/a", 403),
         ({"Sec-Fetch-Site": "cross-site"}, "GET", "agent/check/pass/x", 403),
-        (A_LINK, "GET", "kv/?keys", 200),
-        (A_LINK, "GET", "agent/check/pass/x", 403),
+        (CROSS_SITE_NAVIGATION, "GET", "kv/?keys", 200),
+        (CROSS_SITE_NAVIGATION, "GET", "agent/check/pass/x", 403),
     ],
 )  # fmt: skip
-async def test_web_pages_of_other_sites_do_not_reach_it(headers, method, path, status):
+async def test_cross_site_browser_requests_are_rejected(headers, method, path, status):
     async with doors() as agent:
         assert (await agent.ask(method, path, "", headers)).status == status
 
 
-async def test_a_connection_takes_many_requests_of_every_form():
+async def test_keep_alive_connection_handles_all_request_forms():
     async with doors() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
-        head = await agent.ask_on(stream, "HEAD", "catalog/datacenters")
+        head = await agent.request_on(stream, "HEAD", "catalog/datacenters")
         assert (head.status, head.headers["content-length"]) == (200, "7")
         chunks = "PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
         await stream.send_all(f"{chunks}3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n".encode())
-        assert (await received(stream)).value is True
+        assert (await read_response(stream)).value is True
         assert agent.node.map("consul.kv")["a"] == "abcde"
         waits = (
             "PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nExpect: 100-continue"
@@ -684,22 +685,22 @@ async def test_a_connection_takes_many_requests_of_every_form():
         await stream.send_all(f"{waits}\r\n\r\n".encode())
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 100 ")
         await stream.send_all(b"x")
-        assert (await received(stream)).value is True
+        assert (await read_response(stream)).value is True
         whole = "GET http://localhost/v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n"
         await stream.send_all(whole.encode())
-        assert (await received(stream)).value == str(agent.node.address)
+        assert (await read_response(stream)).value == str(agent.node.address)
         for path in ("//v1/kv/a", "/v1//kv/a", "/v1/kv//a"):
             await stream.send_all(f"GET {path}?raw HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-            assert (await received(stream)).body == b"x"
-        pretty = await agent.ask_on(stream, "GET", "catalog/datacenters?pretty")
+            assert (await read_response(stream)).body == b"x"
+        pretty = await agent.request_on(stream, "GET", "catalog/datacenters?pretty")
         assert pretty.body == b'[\n    "dc1"\n]\n'
 
 
-async def test_a_request_may_come_while_another_one_waits():
+async def test_request_can_be_pipelined_behind_blocking_query():
     async with doors() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
         index = (await agent.ask("GET", "catalog/services")).index
-        asked = f"catalog/services?index={index}&wait=50ms", "catalog/datacenters"
-        requests = [f"GET /v1/{path} HTTP/1.1\r\nHost: localhost\r\n\r\n" for path in asked]
+        paths = f"catalog/services?index={index}&wait=50ms", "catalog/datacenters"
+        requests = [f"GET /v1/{path} HTTP/1.1\r\nHost: localhost\r\n\r\n" for path in paths]
         await stream.send_all("".join(requests).encode())
         data = b""
         with trio.fail_after(10):
@@ -717,12 +718,12 @@ async def test_a_request_may_come_while_another_one_waits():
         (b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3000000\r\n\r\n", 413),
     ],
 )
-async def test_a_malformed_or_endless_request_is_refused(request_, status):
+async def test_malformed_or_oversized_request_is_rejected(request_, status):
     async with doors() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stream.send_all, request_ + b"x" * (status == 413) * 2_000_000)
             with trio.fail_after(10):
-                reply = await received(stream)
+                reply = await read_response(stream)
                 assert reply.status == status
                 assert b"percent" in reply.body or b"\xc3" not in request_
                 while await stream.receive_some():
@@ -730,14 +731,14 @@ async def test_a_malformed_or_endless_request_is_refused(request_, status):
         assert await agent.get("catalog/datacenters") == ["dc1"]
 
 
-async def test_a_client_waits_for_an_agent_that_does_not_know_the_others_yet(monkeypatch):
-    monkeypatch.setattr(application, "BEGINS", 0.05)
+async def test_catalog_read_waits_for_initial_sync(monkeypatch):
+    monkeypatch.setattr(application, "READY_TIMEOUT_SECONDS", 0.05)
     async with doors(join=["127.0.0.1:1"]) as agent:
         assert not agent.node.readiness.ready
         reply = await agent.ask("GET", "catalog/services")
         assert (reply.status, b"No cluster leader" in reply.body) == (500, True)
         await agent.put("agent/service/register", WEB)
-        monkeypatch.setattr(application, "BEGINS", 60.0)
+        monkeypatch.setattr(application, "READY_TIMEOUT_SECONDS", 60.0)
         async with Node(Config(name="b", bind="127.0.0.1:0", join=[str(agent.node.address)])) as b:
             b.services.register("db")
             assert await agent.get("catalog/services") == {"db": [], "web": ["x", "y"]}

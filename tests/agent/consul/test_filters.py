@@ -1,4 +1,4 @@
-"""The language of `?filter=`: what it selects, and what it refuses."""
+"""Tests of `?filter=` expressions."""
 
 import json
 from contextlib import suppress
@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.agent.consul.filters import FilterError, selector
+from coterie.agent.consul.filters import FilterError, compile_filter
 
 EXAMPLE = {
     "Name": "",
@@ -36,7 +36,7 @@ rows = st.fixed_dictionaries(
 
 
 def quoted(word):
-    """A word as a filter may have it."""
+    """Return a strategy for the ways to write `word` as a filter literal."""
     forms = [json.dumps(word)]
     if word.isalpha() and word.isascii() and word != "not":
         forms.append(word)
@@ -47,13 +47,13 @@ def quoted(word):
 
 @st.composite
 def matches(draw):
-    """A question to one field: its text, and what it means."""
+    """Generate a single comparison as a pair of filter text and reference predicate."""
     word = draw(words)
     text, negated = draw(quoted(word)), draw(st.booleans())
     no, unequal = ("not ", "!=") if negated else ("", "==")
     number = draw(st.integers(0, 9))
     key = draw(keys)
-    form, holds = draw(
+    form, predicate = draw(
         st.sampled_from(
             [
                 (f"Name {unequal} {text}", lambda row: row["Name"] == word),
@@ -73,11 +73,11 @@ def matches(draw):
             ]
         )
     )
-    return form, lambda row: holds(row) != negated
+    return form, lambda row: predicate(row) != negated
 
 
 def joined(inner):
-    """Filters that are made of others."""
+    """Return a strategy that combines filters from `inner` with boolean operators."""
 
     def both(parts):
         (left, one), (right, other) = parts
@@ -91,70 +91,70 @@ def joined(inner):
 
 
 @given(st.recursive(matches(), joined, max_leaves=6), rows)
-def test_a_filter_selects_what_it_says(filter_, row):
-    text, holds = filter_
-    assert selector(text, EXAMPLE)(row) == holds(row)
+def test_filter_agrees_with_reference_predicate(filter_, row):
+    text, predicate = filter_
+    assert compile_filter(text, EXAMPLE)(row) == predicate(row)
 
 
 @given(st.lists(st.tuples(matches(), st.sampled_from(["and", "or"])), min_size=2, max_size=5), rows)
-def test_and_binds_more_than_or(parts, row):
+def test_and_has_higher_precedence_than_or(parts, row):
     text = "".join(f"{form} {word} " for (form, _), word in parts)
     text = text[: text.rstrip().rindex(" ")]
     alternatives = [[]]
-    for (_, holds), word in parts:
-        alternatives[-1].append(holds(row))
+    for (_, predicate), word in parts:
+        alternatives[-1].append(predicate(row))
         if word == "or":
             alternatives.append([])
     expected = any(all(each) for each in alternatives if each)
-    assert selector(text, EXAMPLE)(row) == expected
+    assert compile_filter(text, EXAMPLE)(row) == expected
 
 
 @given(st.text(st.sampled_from(' "`()[].!=\\abNameinotPort7é'), max_size=40), rows)
-def test_any_text_is_a_filter_or_refused(text, row):
+def test_arbitrary_input_compiles_or_raises_filter_error(text, row):
     with suppress(FilterError):
-        assert selector(text, EXAMPLE)(row) in (True, False)
+        assert compile_filter(text, EXAMPLE)(row) in (True, False)
 
 
-def test_a_field_of_several_rows_holds_for_one_of_them():
+def test_path_through_list_matches_if_any_element_matches():
     row = {"Checks": [{"Status": "passing"}, {"Status": "warning"}]}
-    assert selector("Checks.Status != passing", EXAMPLE)(row)
-    assert selector("Checks.Status == warning", EXAMPLE)(row)
-    assert not selector("Checks.Status == critical", EXAMPLE)(row)
+    assert compile_filter("Checks.Status != passing", EXAMPLE)(row)
+    assert compile_filter("Checks.Status == warning", EXAMPLE)(row)
+    assert not compile_filter("Checks.Status == critical", EXAMPLE)(row)
 
 
-def test_regular_expressions_cannot_run_for_long():
+def test_regex_matching_avoids_catastrophic_backtracking():
     pytest.importorskip("re2")
     row = {"Name": "a" * 4000 + "b"}
-    assert not selector('Name matches "^(a+)+$"', EXAMPLE)(row)
-    assert selector("Name not matches `^b` and Name matches `a{3}b$`", EXAMPLE)(row)
+    assert not compile_filter('Name matches "^(a+)+$"', EXAMPLE)(row)
+    assert compile_filter("Name not matches `^b` and Name matches `a{3}b$`", EXAMPLE)(row)
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
-        ("", "too early"),
-        ("Name", "nothing is asked"),
-        ("Name = a", "not expected"),
-        ("Name == a b", "not expected"),
-        ("Name ==", "too early"),
+        ("", "unexpected end"),
+        ("Name", "expected an operator"),
+        ("Name = a", "unexpected input"),
+        ("Name == a b", "unexpected token"),
+        ("Name ==", "unexpected end"),
         ("(Name == a", "missing"),
-        ('Name == "a', "not expected"),
-        ("Names == a", "no field Names"),
+        ('Name == "a', "unexpected input"),
+        ("Names == a", "unknown field Names"),
         ("Node == a", "several values"),
-        ("Node.Name.x == a", "no field"),
-        ("Port == a", "whole number"),
-        ("Port is empty", "no text"),
+        ("Node.Name.x == a", "unknown field"),
+        ("Port == a", "must be an integer"),
+        ("Port is empty", "not a string"),
         ("On == yes", "true or false"),
         ("Tags == a", "several values"),
         ("7 == Port", "`in`"),
-        ("a in 7", "no field"),
-        ('"a" in "ab"', "no field"),
+        ("a in 7", "expected a field"),
+        ('"a" in "ab"', "expected a field"),
         ("Meta[a] == b", "quotes"),
         ("not " * 60 + "On == true", "levels deep"),
         ("(" * 4000, "levels deep"),
         ("Name == a or " * 1000, "characters"),
     ],
 )
-def test_what_is_no_filter_is_refused(text, why):
-    with pytest.raises(FilterError, match=why):
-        selector(text, EXAMPLE)
+def test_invalid_filter_is_rejected(text, message):
+    with pytest.raises(FilterError, match=message):
+        compile_filter(text, EXAMPLE)

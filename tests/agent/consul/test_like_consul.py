@@ -1,6 +1,6 @@
-"""The same requests to Consul itself, where it is installed: what it answers, an agent does too.
+"""Differential test that sends the same requests to an agent and to Consul, if installed.
 
-There is a free release of it (1.7.3) in conda-forge: `micromamba create -n consul consul`.
+conda-forge has a free release of Consul (1.7.3): `micromamba create -n consul consul`.
 """
 
 import json
@@ -25,7 +25,7 @@ pytestmark = [
 
 WEB = {"Name": "web", "ID": "web/1", "Port": 80, "Tags": ["x"], "Meta": {"a": "b"}}
 CHECK = {"TTL": "60s", "Status": "passing"}
-NOTHING = {"TCP": "127.0.0.1:1", "Interval": "10s", "Timeout": "0s", "TTL": "0s"}
+ZERO_DURATION_CHECK = {"TCP": "127.0.0.1:1", "Interval": "10s", "Timeout": "0s", "TTL": "0s"}
 
 REQUESTS = [
     ("PUT", "agent/service/register", WEB | {"Check": CHECK}),
@@ -75,7 +75,11 @@ REQUESTS = [
     ("GET", "health/checks/WEB", None),
     ("PUT", "agent/service/register?replace-existing-checks=true", WEB | {"Check": CHECK}),
     ("GET", "health/checks/web", None),
-    ("PUT", "agent/service/register", {"Name": "go", "Tags": ["", "x"], "Check": NOTHING}),
+    (
+        "PUT",
+        "agent/service/register",
+        {"Name": "go", "Tags": ["", "x"], "Check": ZERO_DURATION_CHECK},
+    ),
     ("PUT", "agent/service/register", {"Name": "all", "Address": "0.0.0.0"}),
     ("GET", "health/checks/go", None),
     ("PUT", "agent/service/register", {"Name": "proxy", "Check": {"AliasService": "web/1"}}),
@@ -99,7 +103,7 @@ REQUESTS = [
     ("OPTIONS", "kv/a", None),
 ]
 
-NOT_HERE = {
+IGNORED_FIELDS = {
     "DebugConfig", "Revision", "Coord", "ContentHash", "agent", "consul", "raft", "runtime",
     "serf_lan", "serf_wan", "build", "acls", "port", "raft_vsn", "segment", "vsn", "vsn_max",
     "vsn_min", "wan_join_port", "consul-network-segment", "MeshGateway", "Expose",
@@ -107,22 +111,22 @@ NOT_HERE = {
     "Interval", "Timeout", "DeregisterCriticalServiceAfter", "HTTP", "Header", "Method", "Body",
     "TLSSkipVerify", "TCP",
 }  # fmt: skip
-"""Fields about servers and the mesh, and those of checks that are empty there."""
+"""Fields that describe servers or the mesh, and check fields that Consul leaves empty."""
 
 
-def ask(port, method, path, body):
-    """The status and the value of an answer; its text if it is no JSON."""
+def send_request(port, method, path, body):
+    """Return the response's status and decoded body. The body is None unless it is JSON."""
     connection = HTTPConnection("127.0.0.1", port, timeout=10)
     with closing(connection):
         connection.request(method, f"/v1/{path}", body)
-        answer = connection.getresponse()
-        text = answer.read()
-        is_json = text and answer.headers["content-type"] == "application/json"
-        return answer.status, json.loads(text) if is_json else None
+        response = connection.getresponse()
+        text = response.read()
+        is_json = text and response.headers["content-type"] == "application/json"
+        return response.status, json.loads(text) if is_json else None
 
 
 @pytest.fixture
-def real():
+def consul_port():
     http, dns, lan, wan, server = map(str, free_ports(5))
     ports = {"http": http, "dns": dns, "serf-lan": lan, "serf-wan": wan, "server": server}
     command = [CONSUL, "agent", "-dev", "-bind=127.0.0.1", "-node=a", "-grpc-port=-1"]
@@ -139,42 +143,44 @@ def real():
             process.kill()
 
 
-def lacking(there, here, where=""):
-    """What Consul's answer has, and ours has not."""
-    if isinstance(there, dict) and isinstance(here, dict):
-        for name in there.keys() - NOT_HERE:
-            if name in here:
-                yield from lacking(there[name], here[name], f"{where}.{name}")
+def differences(expected, actual, where=""):
+    """Yield the paths at which the agent's response lacks a field or differs in shape."""
+    if isinstance(expected, dict) and isinstance(actual, dict):
+        for name in expected.keys() - IGNORED_FIELDS:
+            if name in actual:
+                yield from differences(expected[name], actual[name], f"{where}.{name}")
             else:
                 yield f"{where}.{name}"
-    elif isinstance(there, list) and isinstance(here, list):
+    elif isinstance(expected, list) and isinstance(actual, list):
         checks = [
-            sorted(row["CheckID"] for row in rows if "CheckID" in row) for rows in (there, here)
+            sorted(row["CheckID"] for row in rows if "CheckID" in row)
+            for rows in (expected, actual)
         ]
         if checks[0] != checks[1]:
             yield f"{where}: {checks}"
-        elif there and here:
-            yield from lacking(there[0], here[0], f"{where}[]")
-        elif there or here:
+        elif expected and actual:
+            yield from differences(expected[0], actual[0], f"{where}[]")
+        elif expected or actual:
             yield where
-    elif (there, here) == (None, []):
-        pass  # an empty list is one here, always
-    elif type(there) is not type(here):
-        yield f"{where}: {there!r} and {here!r}"
+    elif (expected, actual) == (None, []):
+        # Consul may send null for an empty list, whereas the agent always sends [].
+        pass
+    elif type(expected) is not type(actual):
+        yield f"{where}: {expected!r} and {actual!r}"
 
 
-async def test_an_agent_answers_as_consul_does(real):
+async def test_responses_match_real_consul(consul_port):
     async with doors() as agent:
-        differ = []
+        mismatches = []
         for method, path, body in REQUESTS:
             text = json.dumps(body) if isinstance(body, dict) else body
-            answers = [
-                await trio.to_thread.run_sync(ask, port, method, path, text)
-                for port in (real, agent.consul.port)
+            responses = [
+                await trio.to_thread.run_sync(send_request, port, method, path, text)
+                for port in (consul_port, agent.consul.port)
             ]
-            (status, there), (our_status, here) = answers
+            (status, expected), (our_status, actual) = responses
             if status != our_status:
-                differ.append((method, path, *answers))
-            elif missing := [*lacking(there, here)]:
-                differ.append((method, path, missing))
-        assert differ == []
+                mismatches.append((method, path, *responses))
+            elif missing := [*differences(expected, actual)]:
+                mismatches.append((method, path, missing))
+        assert mismatches == []

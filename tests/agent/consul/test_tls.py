@@ -1,4 +1,4 @@
-"""Consul's interface over HTTPS, and without it for programs of the same machine."""
+"""Tests of the Consul API over HTTPS, and of plaintext access from loopback."""
 
 import ssl
 
@@ -7,20 +7,20 @@ import trio
 
 from coterie.agent.access import tokens
 from tests.agent.certificates import authority, signed
-from tests.agent.discovery.listeners import doors, parked, until
+from tests.agent.discovery.listeners import count_blocked_queries, doors, until
 from tests.agent.http.elsewhere import ADDRESSES, from_outside
 from tests.node.test_udp import networks
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory):
-    """An authority, and a folder for what it signs."""
+def ca(tmp_path_factory):
+    """Create a certificate authority in a temporary directory."""
     return authority(tmp_path_factory.mktemp("certificates"))
 
 
-async def secured(agent, made, client=None):
-    """A connection with TLS."""
-    context = ssl.create_default_context(cafile=made.cert)
+async def connect_tls(agent, ca, client=None):
+    """Open a TLS connection to the agent, optionally with a `client` certificate."""
+    context = ssl.create_default_context(cafile=ca.cert)
     if client is not None:
         context.load_cert_chain(client.cert, client.key)
     return await trio.open_ssl_over_tcp_stream(
@@ -28,37 +28,38 @@ async def secured(agent, made, client=None):
     )
 
 
-async def test_clients_wait_for_changes_over_https_as_they_do_without(made):
-    server = signed(made, "server")
+async def test_blocking_query_works_over_https(ca):
+    server = signed(ca, "server")
     async with (
         doors(http_cert=server.cert, http_key=server.key) as agent,
-        await secured(agent, made) as stream,
+        await connect_tls(agent, ca) as stream,
     ):
-        first = await agent.ask_on(stream, "GET", "catalog/services")
+        first = await agent.request_on(stream, "GET", "catalog/services")
         answers = []
 
         async def wait():
-            question = f"catalog/services?index={first.index}&wait=1m"
-            answers.append((await agent.ask_on(stream, "GET", question)).value)
+            target = f"catalog/services?index={first.index}&wait=1m"
+            answers.append((await agent.request_on(stream, "GET", target)).value)
 
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait)
-                await until(parked)
-                await agent.put("agent/service/register", {"Name": "web"})  # without TLS
+                await until(count_blocked_queries)
+                # This request uses plaintext, which loopback clients may do.
+                await agent.put("agent/service/register", {"Name": "web"})
         assert answers == [{"web": []}]
-        place = f"127.0.0.1:{agent.consul.port}"
-        page = {"Origin": f"https://{place}", "Host": place}
-        assert (await agent.ask_on(stream, "GET", "kv/?keys", "", page)).status == 200
+        address = f"127.0.0.1:{agent.consul.port}"
+        page = {"Origin": f"https://{address}", "Host": address}
+        assert (await agent.request_on(stream, "GET", "kv/?keys", "", page)).status == 200
 
 
-async def test_a_client_that_waits_over_https_may_go_or_ask_again(made):
-    server = signed(made, "server")
+async def test_https_blocking_query_handles_pipelining_and_disconnect(ca):
+    server = signed(ca, "server")
     async with doors(http_cert=server.cert, http_key=server.key) as agent:
-        stream = await secured(agent, made)
-        index = (await agent.ask_on(stream, "GET", "catalog/services")).index
-        asked = f"catalog/services?index={index}&wait=50ms", "catalog/datacenters"
-        for path in asked:
+        stream = await connect_tls(agent, ca)
+        index = (await agent.request_on(stream, "GET", "catalog/services")).index
+        paths = f"catalog/services?index={index}&wait=50ms", "catalog/datacenters"
+        for path in paths:
             await stream.send_all(f"GET /v1/{path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
         data = b""
         with trio.fail_after(10):
@@ -66,37 +67,37 @@ async def test_a_client_that_waits_over_https_may_go_or_ask_again(made):
                 data += await stream.receive_some()
         long = f"GET /v1/catalog/services?index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n"
         await stream.send_all(long.encode())
-        await until(parked)
+        await until(count_blocked_queries)
         await stream.aclose()
 
         async def gone():
-            return not await parked()
+            return not await count_blocked_queries()
 
         await until(gone)
 
 
-async def test_where_clients_need_a_certificate_all_speak_https(made):
-    server, client = signed(made, "server"), signed(made, "client", host="DNS:client")
-    settings = {"http_cert": server.cert, "http_key": server.key, "http_client_ca": made.cert}
+async def test_mutual_tls_disables_plaintext_on_loopback(ca):
+    server, client = signed(ca, "server"), signed(ca, "client", host="DNS:client")
+    settings = {"http_cert": server.cert, "http_key": server.key, "http_client_ca": ca.cert}
     async with doors(**settings) as agent:
         reply = await agent.ask("GET", "catalog/services")
         assert (reply.status, b"CONSUL_HTTP_SSL" in reply.body) == (400, True)
-        async with await secured(agent, made, client) as stream:
-            assert (await agent.ask_on(stream, "GET", "catalog/services")).value == {}
-        async with await secured(agent, made) as stream:
+        async with await connect_tls(agent, ca, client) as stream:
+            assert (await agent.request_on(stream, "GET", "catalog/services")).value == {}
+        async with await connect_tls(agent, ca) as stream:
             with pytest.raises(trio.BrokenResourceError):
-                await agent.ask_on(stream, "GET", "catalog/services")
+                await agent.request_on(stream, "GET", "catalog/services")
 
 
 @networks
-def test_other_machines_have_to_speak_https(made, tmp_path):
-    server = signed(made, "server", host=f"IP:{ADDRESSES[0]}")
+def test_remote_clients_must_use_https(ca, tmp_path):
+    server = signed(ca, "server", host=f"IP:{ADDRESSES[0]}")
     text, token = tokens.new("read")
     (tmp_path / "tokens").write_text(token.line())
     options = ["--consul", "0.0.0.0:8500", "--http-tokens", str(tmp_path / "tokens")]
     options += ["--http-cert", str(server.cert), "--http-key", str(server.key)]
-    place = f"{ADDRESSES[0]}:8500/v1/status/leader"
-    ask = [
+    address = f"{ADDRESSES[0]}:8500/v1/status/leader"
+    curl = [
         "curl",
         "-H",
         f"X-Consul-Token: {text}",
@@ -106,8 +107,10 @@ def test_other_machines_have_to_speak_https(made, tmp_path):
         "--max-time",
         "20",
         "--cacert",
-        str(made.cert),
+        str(ca.cert),
     ]
-    plain, secure = from_outside(options, [[*ask, f"http://{place}"], [*ask, f"https://{place}"]])
+    plain, secure = from_outside(
+        options, [[*curl, f"http://{address}"], [*curl, f"https://{address}"]]
+    )
     assert "speaks HTTPS" in plain
     assert secure.startswith('"127.0.0.1:')

@@ -1,4 +1,4 @@
-"""Services of real agents: checks that fail, agents that are killed, restarts, new settings."""
+"""Tests of services on real agent processes: failing checks, crashes, restarts and reloads."""
 
 import os
 import signal
@@ -20,10 +20,10 @@ RUN = "from coterie.cli.command import main; main()"
 
 
 class Agent:
-    """An agent with services in its settings."""
+    """An agent process whose services are defined in its configuration file."""
 
-    def __init__(self, folder: Path, name: str, stack: ExitStack) -> None:
-        self.name, self.file, self.log = name, folder / f"{name}.toml", folder / f"{name}.log"
+    def __init__(self, directory: Path, name: str, stack: ExitStack) -> None:
+        self.name, self.file, self.log = name, directory / f"{name}.toml", directory / f"{name}.log"
         self._stack = stack
 
     def configure(self, join: list[str], services: str) -> None:
@@ -39,18 +39,20 @@ class Agent:
         self._stack.callback(self.process.wait)
         self._stack.callback(self.process.kill)
         until(lambda: "/readyz is 200" in self.log.read_text())
-        said = dict(word.split("=", 1) for word in self.log.read_text().split() if "=" in word)
-        self.gossip, self.client = said["gossip"], Client(said["http"])
+        log_fields = dict(
+            word.split("=", 1) for word in self.log.read_text().split() if "=" in word
+        )
+        self.gossip, self.client = log_fields["gossip"], Client(log_fields["http"])
         self._stack.callback(self.client.close)
 
     def states(self, name: str) -> dict[str, str]:
-        """The status of each instance of a service, by member."""
+        """Return the status of each instance of the service `name`, keyed by member."""
         found = self.client.get("v1", "services", name)["instances"]
         return {each["member"]: each["status"] for each in found}
 
 
 @pytest.mark.long
-def test_three_services_on_three_agents(tmp_path):
+def test_service_health_propagates_through_crash_restart_and_reload(tmp_path):
     with ExitStack() as stack:
         servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in "abc"]
         agents = [Agent(tmp_path, name, stack) for name in "abc"]
@@ -61,8 +63,8 @@ def test_three_services_on_three_agents(tmp_path):
             services = f"[services.orders]\nport = {port}\n{check}\n"
             agent.configure([] if agent is a else [a.gossip], services)
             agent.start()
-        well = dict.fromkeys("abc", "passing")
-        until(lambda: [agent.states("orders") for agent in agents] == [well] * 3)
+        all_passing = dict.fromkeys("abc", "passing")
+        until(lambda: [agent.states("orders") for agent in agents] == [all_passing] * 3)
 
         servers[0].close()
         until(lambda: [agent.states("orders")["a"] for agent in agents] == ["critical"] * 3)
@@ -81,7 +83,8 @@ def test_three_services_on_three_agents(tmp_path):
         c.configure([a.gossip], "")
         c.start(AN_HOUR_AGO)
         until(lambda: a.states("carts") == {"c": "passing"})
-        until(lambda: "c" not in a.states("orders"))  # it is in the settings no more
+        # The service was removed from c's configuration.
+        until(lambda: "c" not in a.states("orders"))
         c.client.request("DELETE", *path)
         until(lambda: a.states("carts") == {})
 
@@ -92,5 +95,6 @@ def test_three_services_on_three_agents(tmp_path):
 
         a.client.request("DELETE", "v1", "services", "mail", "mail")
         until(lambda: c.states("mail") == {})
-        os.kill(a.process.pid, signal.SIGHUP)  # the settings have it still
+        # The service is still in the configuration, so a reload restores it.
+        os.kill(a.process.pid, signal.SIGHUP)
         until(lambda: c.states("mail") == {"a": "passing"})

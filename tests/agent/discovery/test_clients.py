@@ -1,7 +1,7 @@
-"""Clients that everybody has, with the configuration that `docs/instead-of-consul.md` gives.
+"""Tests of common third-party clients, configured as in `docs/instead-of-consul.md`.
 
-One service has an instance on each of three agents, and all clients ask the first one. They go
-through one story together, because each takes seconds to start.
+A service has one instance on each of three agents, and every client queries the first agent. The
+clients share a single scenario because each takes seconds to start.
 """
 
 import json
@@ -26,18 +26,18 @@ import pytest
 import trio
 
 from coterie.agent.consul.application import Application
-from tests.agent.discovery.listeners import doors, parked, until
+from tests.agent.discovery.listeners import count_blocked_queries, doors, until
 from tests.programs import need
 
 PAGE = Path(__file__).parents[3] / "docs" / "instead-of-consul.md"
 NAMES = "abc"
-FOLLOWS = 40.0
-"""Seconds after which a client is taken not to follow, on a busy machine: Traefik asks an agent
-that did not answer again after 5 s, and then after 20.
+CONVERGENCE_TIMEOUT_SECONDS = 40.0
+"""Maximum time for a client to see a change on a busy host. Traefik retries an unresponsive agent
+after 5 s and then after 20 s.
 """
 
-QUIET = 1.5
-"""Seconds for which is looked whether a client asks."""
+QUIET_PERIOD_SECONDS = 1.5
+"""How long to observe a client to confirm that it sends no requests."""
 
 A_DAY_AGO = """
 import runpy, time
@@ -45,11 +45,11 @@ ns, seconds = time.time_ns, time.time
 time.time_ns, time.time = lambda: ns() - 86400 * 10**9, lambda: seconds() - 86400
 runpy.run_module("coterie.cli.child_agent", run_name="__main__", alter_sys=True)
 """
-"""Starts an agent whose clock is a day late."""
+"""A program that starts an agent with its clock set back by a day."""
 
 
 def free_ports(count):
-    """Ports that are free for TCP and UDP, and that the system gives to nobody in the meantime."""
+    """Return `count` ports that are free for TCP and UDP and lie below the ephemeral range."""
     found = []
     for port in random.sample(range(10_000, 32_000), 100):
         with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as datagrams:
@@ -62,23 +62,23 @@ def free_ports(count):
 
 
 def get(url, method="GET", body=None):
-    """What is at a URL, or None when nothing answers."""
+    """Return the response body from `url`, or None if the request fails."""
     with suppress(URLError, TimeoutError, ConnectionError):
         data = None if body is None else json.dumps(body).encode()
-        with urlopen(Request(url, data, method=method), timeout=5) as answer:
-            return answer.read().decode()
+        with urlopen(Request(url, data, method=method), timeout=5) as response:
+            return response.read().decode()
     return None
 
 
 class Instance(BaseHTTPRequestHandler):
-    """A server that tells its name."""
+    """A service instance that responds with its own name."""
 
     def do_GET(self):
-        well = self.path != "/health" or self.server.well
+        healthy = self.path != "/health" or self.server.healthy
         text = (
             f'name{{name="{self.server.name}"}} 1\n' if "metrics" in self.path else self.server.name
         )
-        self.send_response(200 if well else 500)
+        self.send_response(200 if healthy else 500)
         self.send_header("Content-Length", str(len(text)))
         self.end_headers()
         self.wfile.write(text.encode())
@@ -88,49 +88,49 @@ class Instance(BaseHTTPRequestHandler):
 
 
 class Host:
-    """An agent, and a server beside it."""
+    """An agent and the service instance that runs next to it."""
 
-    def __init__(self, number, port, join, folder):
-        self.name, self.folder, self.join = NAMES[number], folder, join
+    def __init__(self, number, port, join, directory):
+        self.name, self.directory, self.join = NAMES[number], directory, join
         self.gossip, self.http, self.dns, self.consul = free_ports(4)
         self.server = ThreadingHTTPServer((f"127.0.0.{number + 1}", port), Instance)
-        self.server.name, self.server.well = self.name, True
+        self.server.name, self.server.healthy = self.name, True
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
         self.start()
 
-    def start(self, *through):
-        """Start the agent; `through` is how Python is called."""
+    def start(self, *python_args):
+        """Start the agent, optionally with different interpreter arguments."""
         ports = {"bind": self.gossip, "http": self.http, "dns": self.dns, "consul": self.consul}
-        command = [sys.executable, "-P", *(through or ["-m", "coterie.cli.child_agent"])]
+        command = [sys.executable, "-P", *(python_args or ["-m", "coterie.cli.child_agent"])]
         command += ["--name", self.name, "--profile", "local", "--fault-injection"]
-        command += ["--data-dir", str(self.folder / self.name)]
-        for door, port in ports.items():
-            command += [f"--{door}", f"127.0.0.1:{port}"]
+        command += ["--data-dir", str(self.directory / self.name)]
+        for option, port in ports.items():
+            command += [f"--{option}", f"127.0.0.1:{port}"]
         command += [word for port in self.join for word in ("--join", f"127.0.0.1:{port}")]
-        with (self.folder / f"{self.name}.log").open("ab") as log:
+        with (self.directory / f"{self.name}.log").open("ab") as log:
             self.agent = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     def register(self):
-        """Register the server, as a program does that knows Consul."""
+        """Register the instance through the Consul API."""
         host, port = self.server.server_address
         check = {"HTTP": f"http://{host}:{port}/health", "Interval": "1s"}
         body = {"Name": "web", "ID": f"web:{self.name}/1", "Address": host, "Port": port}
-        self.ask("agent/service/register", "PUT", body | {"Check": check})
+        self.consul_request("agent/service/register", "PUT", body | {"Check": check})
 
-    def ask(self, path, method="GET", body=None):
-        """Ask Consul's interface, as soon as there is one."""
+    def consul_request(self, path, method="GET", body=None):
+        """Send a request to the Consul API, retrying until it is available."""
         deadline = time.monotonic() + 30
         while (text := get(f"http://127.0.0.1:{self.consul}/v1/{path}", method, body)) is None:
             assert time.monotonic() < deadline, path
             time.sleep(0.05)
         return text
 
-    def cut_off(self, others):
-        """Exchange nothing with these agents any more."""
+    def block(self, others):
+        """Block all gossip traffic to and from `others`."""
         block = [f"127.0.0.1:{other.gossip}" for other in others]
         assert get(f"http://127.0.0.1:{self.http}/v1/faults", "PUT", {"block": block}) is not None
 
-    def end(self):
+    def kill(self):
         """Kill the agent."""
         self.agent.kill()
         self.agent.communicate()
@@ -142,8 +142,8 @@ class Client:
     def __init__(self, program, file="", *command):
         self.program, self.file, self.command = program, file, command
 
-    def start(self, stack, host, folder):
-        """Start it with the file on the page, on ports that are free."""
+    def start(self, stack, host, directory):
+        """Start the client with the documented configuration, rewritten to use free ports."""
         page = PAGE.read_text("utf-8")
         self.port, *_ = free_ports(1)
         config = re.search(rf"^# {self.file}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)[1]
@@ -156,61 +156,62 @@ class Client:
         ):
             config = config.replace(f":{old}", f":{new}")
         config = config.replace("`/{{ .Name }}`", "`/`")
-        (folder / self.file).write_text(config, "utf-8")
-        with (folder / f"{self.program}.log").open("wb") as log:
-            words = [word.format(folder=folder, port=self.port) for word in self.command]
+        (directory / self.file).write_text(config, "utf-8")
+        with (directory / f"{self.program}.log").open("wb") as log:
+            words = [word.format(directory=directory, port=self.port) for word in self.command]
             process = subprocess.Popen([shutil.which(self.program), *words], stdout=log, stderr=log)
         stack.callback(process.wait)
         stack.callback(process.terminate)
 
     def seen(self):
-        """The instances that requests reach."""
+        """Return the instances that requests are routed to."""
         return {get(f"http://127.0.0.1:{self.port}/") for _ in range(9)}
 
 
 class Scraper(Client):
-    """One that asks each instance for its metrics."""
+    """A client that scrapes metrics from every instance."""
 
     def seen(self):
-        """The instances that it scrapes."""
+        """Return the instances being scraped."""
         targets = json.loads(get(f"http://127.0.0.1:{self.port}/api/v1/targets") or "{}")
         found = [each["scrapeUrl"] for each in targets.get("data", {}).get("activeTargets", ())]
         return {NAMES[int(re.search(r"127\.0\.0\.(\d)", url)[1]) - 1] for url in found}
 
 
 class Library(Client):
-    """py-consul, which waits for each change in a thread of this process."""
+    """py-consul, running blocking queries in a thread of the test process."""
 
-    def start(self, stack, host, folder):
-        """Ask, and wait, until the agents have ended."""
+    def start(self, stack, host, directory):
+        """Run blocking queries in the background until `stack` is closed."""
         self.found, self.over = set(), False
         threading.Thread(target=self.follow, args=[host.consul], daemon=True).start()
         stack.callback(setattr, self, "over", True)
 
     def follow(self, port):
-        """Keep the latest answer."""
+        """Store the result of each blocking query."""
         index, client = None, consul.Consul(port=port)
         while not self.over:
-            with suppress(Exception):  # the agent starts again
+            # Requests fail while the agent restarts.
+            with suppress(Exception):
                 index, entries = client.health.service("web", index=index, passing=True, wait="30s")
                 self.found = {entry["Node"]["Node"] for entry in entries}
                 continue
             time.sleep(0.05)
 
     def seen(self):
-        """The instances of the last answer."""
+        """Return the instances in the latest response."""
         return self.found
 
 
 class Resolver(Client):
-    """dig, which asks anew each time."""
+    """dig, which sends a new query for every lookup."""
 
-    def start(self, stack, host, folder):
-        """There is nothing to start."""
+    def start(self, stack, host, directory):
+        """Record the DNS port. There is no process to start."""
         self.port = host.dns
 
     def seen(self):
-        """The instances whose addresses it gets."""
+        """Return the instances whose addresses are resolved."""
         command = ["dig", "+short", "+tries=1", "@127.0.0.1", "-p", str(self.port)]
         done = subprocess.run(
             [*command, "web.service.consul"], capture_output=True, text=True, check=False
@@ -235,7 +236,7 @@ CLIENTS = {
     ),
 }  # fmt: skip
 
-STORY = {
+SCENARIO = {
     "three instances": "abc",
     "a check fails": "ac",
     "the check passes again": "abc",
@@ -245,71 +246,71 @@ STORY = {
     "the partition is over": "abc",
     "a check fails after a restart with the clock set back": "ac",
 }
-"""What happens, and the instances that clients have to see then."""
+"""Each step of the scenario, and the instances that clients must see afterward."""
 
 
 @pytest.fixture(scope="module")
-def story(tmp_path_factory):
-    """What each client saw at the end of each step."""
-    folder = tmp_path_factory.mktemp("clients")
+def observations(tmp_path_factory):
+    """Run the scenario and return the instances that each client saw after each step."""
+    directory = tmp_path_factory.mktemp("clients")
     seen = {name: {} for name, client in CLIENTS.items() if shutil.which(client.program)}
     with ExitStack() as stack:
         port, *_ = free_ports(1)
-        a = Host(0, port, [], folder)
-        stack.callback(a.end)
-        b, c = (Host(number, port, [a.gossip], folder) for number in (1, 2))
+        a = Host(0, port, [], directory)
+        stack.callback(a.kill)
+        b, c = (Host(number, port, [a.gossip], directory) for number in (1, 2))
         for host in (b, c):
-            stack.callback(host.end)
+            stack.callback(host.kill)
         for host in (a, b, c):
             host.register()
         for name in seen:
-            CLIENTS[name].start(stack, a, folder)
-        for step, happens in zip(STORY, steps(a, b, c), strict=True):
-            happens()
-            waiting, deadline = set(seen), time.monotonic() + FOLLOWS
+            CLIENTS[name].start(stack, a, directory)
+        for step, action in zip(SCENARIO, steps(a, b, c), strict=True):
+            action()
+            waiting, deadline = set(seen), time.monotonic() + CONVERGENCE_TIMEOUT_SECONDS
             while waiting and time.monotonic() < deadline:
                 for name in [*waiting]:
                     seen[name][step] = "".join(sorted(map(str, CLIENTS[name].seen())))
-                    if seen[name][step] == STORY[step]:
+                    if seen[name][step] == SCENARIO[step]:
                         waiting.remove(name)
                 time.sleep(0.2)
     return seen
 
 
 def steps(a, b, c):
-    """What happens in each step."""
+    """Yield the action for each step of `SCENARIO`."""
     yield lambda: None
-    yield partial(setattr, b.server, "well", False)
-    yield partial(setattr, b.server, "well", True)
-    yield c.end
+    yield partial(setattr, b.server, "healthy", False)
+    yield partial(setattr, b.server, "healthy", True)
+    yield c.kill
     yield c.start
-    yield partial(c.cut_off, [a, b])
-    yield partial(c.cut_off, [])
+    yield partial(c.block, [a, b])
+    yield partial(c.block, [])
 
     def restart():
-        a.end()
+        a.kill()
         a.start("-c", A_DAY_AGO)
-        b.server.well = False
+        b.server.healthy = False
 
     yield restart
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_client_follows_all_that_happens(client, request):
+def test_client_tracks_instances_through_scenario(client, request):
     need(CLIENTS[client].program)
-    assert request.getfixturevalue("story")[client] == STORY
+    assert request.getfixturevalue("observations")[client] == SCENARIO
 
 
-async def test_a_client_that_waits_asks_nothing_until_its_answer_changes(tmp_path, monkeypatch):
+async def test_blocked_client_sends_no_requests_until_change(tmp_path, monkeypatch):
     need("victoria-metrics")
-    asked, answer = [], Application.answer
+    paths, handle = [], Application.handle
 
-    async def noted(self, request):
-        asked.append(request.target.partition("?")[0])
-        return await answer(self, request)
+    async def recording_handle(self, request):
+        paths.append(request.target.partition("?")[0])
+        return await handle(self, request)
 
-    monkeypatch.setattr(Application, "answer", noted)
+    monkeypatch.setattr(Application, "handle", recording_handle)
     async with doors() as agent:
         for name in ("web", "db"):
             agent.node.services.register(name, port=1)
@@ -319,16 +320,16 @@ async def test_a_client_that_waits_asks_nothing_until_its_answer_changes(tmp_pat
             CLIENTS["victoria-metrics"].start(stack, host, tmp_path)
 
             async def all_wait():
-                return await parked() == 3
+                return await count_blocked_queries() == 3
 
             await until(all_wait)
-            asked.clear()
-            await trio.sleep(QUIET)
-            assert asked == []
+            paths.clear()
+            await trio.sleep(QUIET_PERIOD_SECONDS)
+            assert paths == []
             agent.node.services.register("web", id="another", port=2)
             await until(all_wait)
 
-            async def asks_again():
-                return asked == ["/v1/health/service/web"]
+            async def requeried():
+                return paths == ["/v1/health/service/web"]
 
-            await until(asks_again)
+            await until(requeried)

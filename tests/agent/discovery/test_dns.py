@@ -1,4 +1,4 @@
-"""The zone `consul.`, as resolvers and load balancers ask for it."""
+"""Tests of the `consul.` zone as resolvers and load balancers query it."""
 
 from collections import Counter
 from contextlib import suppress
@@ -19,28 +19,28 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.agent.dns import responder as dns_answers
+from coterie.agent.dns import responder as dns_responder
 from coterie.agent.dns import zone as dns_zone
 from coterie.node.discovery.registry import Services
 from tests.agent.discovery.listeners import doors, until
 
 
-async def ask(agent, name, kind="A", *, tcp=False, payload=None, host=None):
-    """The answer to one question."""
+async def resolve(agent, name, kind="A", *, tcp=False, payload=None, host=None):
+    """Send a DNS query to the agent and return the response."""
     query = dns.message.make_query(name, kind, use_edns=payload is not None, payload=payload or 0)
     send = dns.asyncquery.tcp if tcp else dns.asyncquery.udp
     return await send(query, host or agent.dns.host, port=agent.dns.port, timeout=10)
 
 
-async def texts(agent, name, kind="A", **how):
-    """The records of an answer as text, sorted."""
-    reply = await ask(agent, name, kind, **how)
+async def record_strings(agent, name, kind="A", **options):
+    """Resolve `name` and return the answer records as sorted strings."""
+    reply = await resolve(agent, name, kind, **options)
     assert reply.rcode() == dns.rcode.NOERROR
     return sorted(str(data) for rrset in reply.answer for data in rrset)
 
 
 def register(agent, name="web", count=3, **more):
-    """Instances of a service at addresses of their own."""
+    """Register `count` instances of a service, each with a different address."""
     for n in range(1, count + 1):
         address = str(ip_address("127.0.0.0") + n)
         agent.node.services.register(
@@ -48,7 +48,7 @@ def register(agent, name="web", count=3, **more):
         )
 
 
-async def test_a_service_is_found_by_every_form_of_its_name():
+async def test_service_resolves_by_every_name_form():
     async with doors(cluster="Fra") as agent:
         register(agent, tags=["Blue", "v1.2"], count=2)
         register(agent, "com.example.Orders", count=1)
@@ -63,59 +63,62 @@ async def test_a_service_is_found_by_every_form_of_its_name():
             "_web._tcp.service.consul",
             "_web._blue.service.consul",
         ):
-            assert await texts(agent, name) == both, name
-            assert await texts(agent, name, "SRV", tcp=True) == [
+            assert await record_strings(agent, name) == both, name
+            assert await record_strings(agent, name, "SRV", tcp=True) == [
                 f"1 1 80 7f00000{n}.addr.consul." for n in (1, 2)
             ]
-        assert await texts(agent, "7f000002.addr.consul") == ["127.0.0.2"]
-        assert await texts(agent, "com.example.orders.service.consul") == ["127.0.0.1"]
+        assert await record_strings(agent, "7f000002.addr.consul") == ["127.0.0.2"]
+        assert await record_strings(agent, "com.example.orders.service.consul") == ["127.0.0.1"]
 
 
 @pytest.mark.parametrize("address", ["web-1.node.consul", "xy.addr.consul", "x.consul"])
-async def test_an_instance_may_have_a_name_of_the_zone_as_its_address(address):
+async def test_instance_address_can_be_name_in_zone(address):
     async with doors() as agent:
         register(agent, address=address, count=1)
-        assert await texts(agent, "web.service.consul", "SRV") == [f"1 1 80 {address}."]
+        assert await record_strings(agent, "web.service.consul", "SRV") == [f"1 1 80 {address}."]
 
 
-async def test_an_instance_at_the_name_of_a_member_is_at_its_address():
+async def test_instance_address_naming_member_resolves_to_ip():
     async with doors() as agent:
         register(agent, address="A.node.dc1.consul.", count=1)
-        assert await texts(agent, "web.service.consul") == ["127.0.0.1"]
-        assert await texts(agent, "web.service.consul", "SRV") == ["1 1 80 7f000001.addr.consul."]
+        assert await record_strings(agent, "web.service.consul") == ["127.0.0.1"]
+        assert await record_strings(agent, "web.service.consul", "SRV") == [
+            "1 1 80 7f000001.addr.consul."
+        ]
 
 
-async def test_an_error_costs_one_answer_and_not_the_others(monkeypatch, caplog):
+async def test_internal_error_affects_only_one_query(monkeypatch, caplog):
     async with doors() as agent:
         register(agent, count=1)
         with monkeypatch.context() as broken:
-            broken.setattr(dns_answers, "_section", None)
+            broken.setattr(dns_responder, "_section", None)
             with trio.move_on_after(0.2):
-                await ask(agent, "web.service.consul")
-        assert "was not answered" in caplog.text
-        assert await texts(agent, "web.service.consul") == ["127.0.0.1"]
+                await resolve(agent, "web.service.consul")
+        assert "failed to answer" in caplog.text
+        assert await record_strings(agent, "web.service.consul") == ["127.0.0.1"]
 
 
-async def test_members_are_listed_once_for_all_questions_about_others(monkeypatch):
+async def test_member_list_is_cached_for_unknown_names(monkeypatch):
     async with doors() as agent:
         listed, members = [], Services.members
         monkeypatch.setattr(Services, "members", lambda self: listed.append(1) or members(self))
         for n in range(5):
             for name in (f"x{n}.node.consul", f"{n}.2.0.192.in-addr.arpa"):
-                assert (await ask(agent, name)).rcode() == dns.rcode.NXDOMAIN
-        assert 0 < len(listed) < 5  # and again after a change
+                assert (await resolve(agent, name)).rcode() == dns.rcode.NXDOMAIN
+        # A change invalidates the cache, so the members may be listed more than once.
+        assert 0 < len(listed) < 5
 
 
-async def test_members_are_names_and_addresses():
+async def test_members_have_address_txt_and_ptr_records():
     async with doors(name="Web-1.example.org", tags={"rack": "7", "long": "x" * 300}) as agent:
         name = "web-1.example.org.node.consul"
-        assert await texts(agent, name) == ["127.0.0.1"]
+        assert await record_strings(agent, name) == ["127.0.0.1"]
         long = f'"long={"x" * 250}" "{"x" * 50}"'
-        assert await texts(agent, name, "TXT") == [long, '"rack=7"']
+        assert await record_strings(agent, name, "TXT") == [long, '"rack=7"']
         pointer = dns.reversename.from_address("127.0.0.1")
-        assert await texts(agent, pointer, "PTR") == ["Web-1.example.org.node.consul."]
-        assert await texts(agent, "consul", "NS") == ["ns.consul."]
-        assert await texts(agent, "ns.consul") == ["127.0.0.1"]
+        assert await record_strings(agent, pointer, "PTR") == ["Web-1.example.org.node.consul."]
+        assert await record_strings(agent, "consul", "NS") == ["ns.consul."]
+        assert await record_strings(agent, "ns.consul") == ["127.0.0.1"]
 
 
 @pytest.mark.parametrize(
@@ -137,7 +140,7 @@ async def test_members_are_names_and_addresses():
         ("consul", "AXFR", "REFUSED"),
     ],
 )
-async def test_what_is_not_there_may_not_be_kept(name, kind, code):
+async def test_negative_answers_are_not_cacheable(name, kind, code):
     async with doors() as agent:
         register(agent)
         query = dns.message.make_query(name, dns.rdatatype.from_text(kind))
@@ -151,12 +154,12 @@ async def test_what_is_not_there_may_not_be_kept(name, kind, code):
             assert (soa.ttl, soa[0].minimum) == (0, 0)
 
 
-async def test_names_above_names_exist():
-    """Many resolvers ask for them first, and ask no further where there is no such name."""
+async def test_empty_non_terminals_exist():
+    """Many resolvers query parent names first and stop on NXDOMAIN."""
     async with doors(name="a.rack7", cluster="fra") as agent:
 
         async def code(name, kind="A"):
-            reply = await ask(agent, name, kind)
+            reply = await resolve(agent, name, kind)
             assert reply.answer == []
             assert len(reply.authority) == 1
             return dns.rcode.to_text(reply.rcode())
@@ -183,51 +186,54 @@ async def test_names_above_names_exist():
         agent.node.services.deregister("com.example.Orders")
         assert await code("orders.service.consul") == "NXDOMAIN"
     async with doors(bind="[::1]:0") as agent:
-        reply = await ask(agent, "0.0.0.0.ip6.arpa", "PTR")
+        reply = await resolve(agent, "0.0.0.0.ip6.arpa", "PTR")
         assert reply.rcode() == dns.rcode.NOERROR
 
 
-async def test_instances_without_health_are_left_out_at_once():
+async def test_unhealthy_instances_are_omitted():
     async with doors() as agent:
         register(agent, check={"ttl": "1m", "status": "passing"})
-        assert len(await texts(agent, "web.service.consul")) == 3
+        assert len(await record_strings(agent, "web.service.consul")) == 3
         agent.node.services.report("service:web1", "critical")
         agent.node.services.report("service:web2", "warning")
         agent.node.services.maintenance("web3", "an update")
 
         async def one():
-            return await texts(agent, "web.service.consul") == ["127.0.0.2"]
+            return await record_strings(agent, "web.service.consul") == ["127.0.0.2"]
 
         await until(one)
-        assert await texts(agent, "web.service.consul", "SRV") == ["1 1 80 7f000002.addr.consul."]
+        assert await record_strings(agent, "web.service.consul", "SRV") == [
+            "1 1 80 7f000002.addr.consul."
+        ]
 
 
-async def test_services_whose_names_differ_in_letter_case_alone_are_one_to_dns():
+async def test_service_names_differing_only_in_case_are_merged():
     async with doors() as agent:
         agent.node.services.register("Web", port=80, address="127.0.0.1")
         agent.node.services.register("web", port=81, address="127.0.0.2")
-        assert await texts(agent, "WEB.service.consul") == ["127.0.0.1", "127.0.0.2"]
+        assert await record_strings(agent, "WEB.service.consul") == ["127.0.0.1", "127.0.0.2"]
         agent.node.services.maintenance("web", "an update")
 
         async def one():
-            return await texts(agent, "web.service.consul") == ["127.0.0.1"]
+            return await record_strings(agent, "web.service.consul") == ["127.0.0.1"]
 
         await until(one)
 
 
-async def test_a_program_that_registers_finds_itself_at_once():
+async def test_local_registration_is_visible_immediately():
     async with doors() as agent:
-        services = agent.node._started().services
+        services = agent.node._runtime.started_peer().services
         zone = dns_zone.Zone(agent.node, "dc1")
-        answers = dns_answers.Responder(zone, lambda: True, lambda: services.is_stale)
+        responder = dns_responder.Responder(zone, lambda: True, lambda: services.is_stale)
         query = dns.message.make_query("web.service.consul", "A").to_wire()
         for count in range(4):
-            reply = dns.message.from_wire(answers.datagram(query))
+            reply = dns.message.from_wire(responder.respond_udp(query))
             assert sum(map(len, reply.answer)) == count
-            register(agent, count=count + 1)  # its followers are told when other tasks have run
+            # There is no checkpoint here, so the registry has not notified its subscribers yet.
+            register(agent, count=count + 1)
 
 
-async def test_an_answer_is_made_again_only_after_a_change_of_its_service(monkeypatch):
+async def test_cached_answer_is_invalidated_only_by_its_service(monkeypatch):
     async with doors() as agent:
         made, find = [], dns_zone.Zone.find
         monkeypatch.setattr(
@@ -235,11 +241,11 @@ async def test_an_answer_is_made_again_only_after_a_change_of_its_service(monkey
         )
 
         async def after(change):
-            """Which questions were answered anew after a change."""
+            """Apply `change` and return the queries that missed the cache."""
             change()
             made.clear()
             for name in ("web", "x.web", "other"):
-                await ask(agent, f"{name}.service.consul")
+                await resolve(agent, f"{name}.service.consul")
             return [name.split(".service")[0] for name in made]
 
         register = agent.node.services.register
@@ -252,48 +258,49 @@ async def test_an_answer_is_made_again_only_after_a_change_of_its_service(monkey
         assert await after(lambda: agent.node.services.deregister("Other")) == ["other"]
 
 
-async def test_only_so_many_answers_are_kept(monkeypatch):
-    monkeypatch.setattr(dns_answers, "TEXTS_MAX", 20)
-    made = dns_answers.Responder(NoZone(), lambda: True, lambda: False)
+async def test_answer_cache_is_bounded(monkeypatch):
+    monkeypatch.setattr(dns_responder, "MAX_CACHED_ENCODINGS", 20)
+    made = dns_responder.Responder(EmptyZone(), lambda: True, lambda: False)
     sizes = []
     for number in range(50):
-        made.datagram(dns.message.make_query(f"x{number}.example.org", "A").to_wire())
-        sizes.append(len(made._kept))
+        made.respond_udp(dns.message.make_query(f"x{number}.example.org", "A").to_wire())
+        sizes.append(len(made._cache))
     assert max(sizes) == 19
     assert sizes[-1] == 10
 
 
-async def test_an_answer_has_the_question_as_it_was_asked():
+async def test_cached_answer_echoes_query_id_and_case():
     async with doors() as agent:
         register(agent)
-        answers = dns_answers.Responder(
+        responder = dns_responder.Responder(
             dns_zone.Zone(agent.node, "dc1"), lambda: True, lambda: False
         )
         for number, name in enumerate(("web.service.consul.", "wEb.serVice.CONSUL.")):
             cookie = dns.edns.GenericOption(dns.edns.OptionType.COOKIE, bytes([number] * 8))
             for kind in ("A", "SRV", "HTTPS", "TYPE97"):
                 query = dns.message.make_query(name, kind, use_edns=0, options=[cookie])
-                reply = dns.message.from_wire(answers.datagram(query.to_wire()))
+                reply = dns.message.from_wire(responder.respond_udp(query.to_wire()))
                 assert reply.question[0].to_text() == query.question[0].to_text()
                 assert reply.id == query.id
                 assert sum(map(len, reply.answer)) == (3 if kind in ("A", "SRV") else 0)
-        assert len(answers._kept) == 4
+        assert len(responder._cache) == 4
 
 
-async def test_each_srv_record_has_an_address_also_when_instances_share_one():
+async def test_each_srv_record_has_address_even_if_shared():
     async with doors() as agent:
         for n in range(3):
             address = "::1" if n == 2 else "127.0.0.1"
             agent.node.services.register("web", id=str(n), port=80 + n, address=address, weight=7)
-        reply = await ask(agent, "web.service.consul", "SRV")
+        reply = await resolve(agent, "web.service.consul", "SRV")
         assert [data.weight for data in reply.answer[0]] == [7] * 3
         assert sorted(str(rrset[0]) for rrset in reply.additional) == ["127.0.0.1", "::1"]
-        assert await counted(agent, "web.service.consul", "SRV") == (3, 3)
+        assert await section_counts(agent, "web.service.consul", "SRV") == (3, 3)
 
 
-async def counted(agent, name, kind):
-    """The records of the answer and of the additional section, as the header counts them: the
-    parser makes one of equal ones.
+async def section_counts(agent, name, kind):
+    """Return the answer and additional record counts from the raw header.
+
+    The parser cannot be used, because it merges duplicate records.
     """
     sock = trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM)
     with sock, trio.fail_after(10):
@@ -302,79 +309,84 @@ async def counted(agent, name, kind):
     return int.from_bytes(data[6:8]), int.from_bytes(data[10:12])
 
 
-async def test_an_answer_that_lacks_some_says_so_and_tcp_has_all():
+async def test_udp_response_is_truncated_and_tcp_response_is_complete():
     async with doors() as agent:
         register(agent, count=200)
-        small = await ask(agent, "web.service.consul")
+        small = await resolve(agent, "web.service.consul")
         assert small.flags & dns.flags.TC
         assert 20 < len(small.answer[0]) < 200
         assert len(small.to_wire()) <= 512
-        whole = await ask(agent, "web.service.consul", payload=8192)
+        whole = await resolve(agent, "web.service.consul", payload=8192)
         assert not whole.flags & dns.flags.TC
         assert len(whole.answer[0]) == 200
-        over_tcp = await ask(agent, "web.service.consul", "SRV", tcp=True)
+        over_tcp = await resolve(agent, "web.service.consul", "SRV", tcp=True)
         assert len(over_tcp.answer[0]) == 200
 
 
-async def test_each_instance_is_the_first_one_as_often_as_any_other():
+async def test_first_record_is_evenly_distributed():
     async with doors() as agent:
         register(agent, count=4)
         first = Counter()
         for _ in range(400):
-            reply = await ask(agent, "web.service.consul")
+            reply = await resolve(agent, "web.service.consul")
             first[str(reply.answer[0][0])] += 1
         assert len(first) == 4
         assert min(first.values()) > 50
 
 
-async def test_a_host_with_a_name_is_referred_to():
+async def test_hostname_address_is_returned_as_cname():
     async with doors() as agent:
         agent.node.services.register("db", port=5432, address="db.example.org")
-        assert await texts(agent, "db.service.consul") == ["db.example.org."]
-        assert await texts(agent, "db.service.consul", "SRV") == ["1 1 5432 db.example.org."]
+        assert await record_strings(agent, "db.service.consul") == ["db.example.org."]
+        assert await record_strings(agent, "db.service.consul", "SRV") == [
+            "1 1 5432 db.example.org."
+        ]
         agent.node.services.register("odd", port=1, address=f"{'x' * 70}.example.org")
-        assert await texts(agent, "odd.service.consul") == []  # there is one, and DNS has no name
+        # The instance exists, but its hostname is not valid in DNS.
+        assert await record_strings(agent, "odd.service.consul") == []
         agent.node.services.register("odd", id="2", port=1, address="127.0.0.1")
-        assert await texts(agent, "odd.service.consul") == ["127.0.0.1"]
-        assert await texts(agent, "odd.service.consul", "SRV") == ["1 1 1 7f000001.addr.consul."]
+        assert await record_strings(agent, "odd.service.consul") == ["127.0.0.1"]
+        assert await record_strings(agent, "odd.service.consul", "SRV") == [
+            "1 1 1 7f000001.addr.consul."
+        ]
 
 
-async def test_a_node_that_has_left_has_no_answer():
+async def test_queries_fail_after_node_leaves():
     async with doors() as agent:
-        assert await texts(agent, "a.node.consul") == ["127.0.0.1"]
+        assert await record_strings(agent, "a.node.consul") == ["127.0.0.1"]
         assert await agent.get("kv/?keys") == []
         await agent.node.leave()
-        assert (await ask(agent, "web.service.consul")).rcode() == dns.rcode.SERVFAIL
+        assert (await resolve(agent, "web.service.consul")).rcode() == dns.rcode.SERVFAIL
         assert (await agent.ask("GET", "catalog/services")).status == 500
 
 
-async def test_an_answer_comes_from_the_address_that_was_asked():
+async def test_response_is_sent_from_queried_address():
     async with doors(dns="0.0.0.0:0") as agent:
         register(agent, count=1)
         for host in ("127.0.0.1", "127.0.0.9"):
-            assert await texts(agent, "web.service.consul", host=host) == ["127.0.0.1"]
+            assert await record_strings(agent, "web.service.consul", host=host) == ["127.0.0.1"]
     async with doors(dns="[::]:0") as agent:
         register(agent, count=1)
         for host in ("127.0.0.9", "::1"):
-            assert await texts(agent, "web.service.consul", host=host) == ["127.0.0.1"]
+            assert await record_strings(agent, "web.service.consul", host=host) == ["127.0.0.1"]
 
 
-async def test_an_agent_that_does_not_know_the_others_yet_has_no_answer():
+async def test_query_returns_servfail_before_initial_sync():
     async with doors(join=["127.0.0.1:1"]) as agent:
-        reply = await ask(agent, "web.service.consul")
+        reply = await resolve(agent, "web.service.consul")
         assert reply.rcode() == dns.rcode.SERVFAIL
 
 
-def answers(data, *, ready=True):
-    """What is answered to any bytes by a zone without services."""
-    return dns_answers.Responder(NoZone(), lambda: ready, lambda: False).datagram(data)
+def respond(data, *, ready=True):
+    """Return the response to `data` from a responder with an empty zone."""
+    return dns_responder.Responder(EmptyZone(), lambda: ready, lambda: False).respond_udp(data)
 
 
-class NoZone:
+class EmptyZone:
     authority = None
 
     def find(self, name, kind):
-        raise dns_answers.OtherZone
+        raise dns_responder.NotAuthoritativeError
 
 
 @pytest.mark.parametrize(
@@ -386,22 +398,22 @@ class NoZone:
         (lambda query: query.question.append(query.question[0]), "FORMERR"),
     ],
 )
-def test_a_message_that_is_no_plain_question_is_told_why(change, code):
+def test_unsupported_message_gets_error_code(change, code):
     query = dns.message.make_query("web.service.consul", "A")
     change(query)
-    reply = dns.message.from_wire(answers(query.to_wire()))
+    reply = dns.message.from_wire(respond(query.to_wire()))
     assert (dns.rcode.to_text(reply.rcode()), reply.id) == (code, query.id)
 
 
-def test_answers_are_not_answered():
+def test_responses_and_short_datagrams_are_ignored():
     query = dns.message.make_query("web.service.consul", "A")
-    assert answers(dns.message.make_response(query).to_wire()) is None
-    assert answers(b"short") is None
+    assert respond(dns.message.make_response(query).to_wire()) is None
+    assert respond(b"short") is None
 
 
 @given(st.binary(min_size=12, max_size=100))
-def test_any_bytes_get_an_answer_or_none(data):
-    reply = answers(data)
+def test_arbitrary_datagram_gets_reply_unless_it_is_a_response(data):
+    reply = respond(data)
     if data[2] & 0x80:
         assert reply is None
     else:
@@ -409,8 +421,8 @@ def test_any_bytes_get_an_answer_or_none(data):
         assert reply[2] & 0x80
 
 
-class NoNode:
-    """A node that has one service and is alone."""
+class FakeNode:
+    """A node with one service and no other members."""
 
     name = "a"
     services = SimpleNamespace(
@@ -433,8 +445,8 @@ zones = st.sampled_from([(b"consul",), (b"in-addr", b"arpa"), (b"ip6", b"arpa")]
 
 
 @given(labels, zones, st.sampled_from(["A", "SRV", "PTR", "ANY"]))
-def test_any_name_has_records_or_none(parts, top, kind):
+def test_arbitrary_name_yields_records_or_nxdomain(parts, top, kind):
     name = dns.name.Name([*filter(None, parts), *top, b""])
-    with suppress(dns_zone.NoSuchName):
-        found = dns_zone.Zone(NoNode(), "dc1").find(name, dns.rdatatype.from_text(kind))
+    with suppress(dns_zone.NameNotFoundError):
+        found = dns_zone.Zone(FakeNode(), "dc1").find(name, dns.rdatatype.from_text(kind))
         assert isinstance(found, list)

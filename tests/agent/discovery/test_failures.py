@@ -1,4 +1,4 @@
-"""What both doors answer when members fail, in virtual time."""
+"""Tests of DNS and Consul API responses when members fail, in virtual time."""
 
 import dns.message
 import dns.rcode
@@ -12,45 +12,45 @@ from coterie.gossip import MemberFailed
 from coterie.sim.app import SimulatedCluster, run
 
 
-def by_dns(node, answers, name="web.service.consul", kind="A"):
-    """The number of addresses that DNS gives."""
+def dns_count(node, responder, name="web.service.consul", kind="A"):
+    """Return the number of records in the DNS answer for `name`."""
     query = dns.message.make_query(name, kind).to_wire()
-    return sum(map(len, dns.message.from_wire(answers.datagram(query)).answer))
+    return sum(map(len, dns.message.from_wire(responder.respond_udp(query)).answer))
 
 
 async def over_http(app, more=""):
-    """The answer to a question for healthy instances."""
+    """Query the Consul API for the healthy instances of `web`."""
     target = f"/v1/health/service/web?passing{more}"
-    return await app.answer(Request("GET", target, {}, b"", trio.sleep_forever))
+    return await app.handle(Request("GET", target, {}, b"", trio.sleep_forever))
 
 
 def healthy(response):
-    """The number of instances in an answer."""
+    """Return the number of instances in `response`."""
     assert response.status == 200, response
     return response.body.count(b'"serfHealth"')
 
 
 async def fail_and_return():
-    """How both doors follow, and how much later than membership a client hears that waits."""
+    """Run a crash and a partition. Return the delay from failure declaration to query wakeup."""
     async with SimulatedCluster(nodes=5) as cluster, trio.open_nursery() as nursery:
         await cluster.converged(timeout=30)
         for number, name in enumerate(cluster.names, 1):
             cluster[name].services.register("web", port=80, address=f"10.0.0.{number}")
         node, ready = cluster["n0"], trio.Event()
         ready.set()
-        services = node._started().services
-        answers = Responder(Zone(node, "dc1"), ready.is_set, lambda: services.is_stale)
-        node.services.follow(lambda _: answers.changed())
+        services = node._runtime.started_peer().services
+        responder = Responder(Zone(node, "dc1"), ready.is_set, lambda: services.is_stale)
+        node.services.follow(lambda _: responder.invalidate())
         app = Application(node, "dc1", None, ready)
         nursery.start_soon(app.run)
-        await cluster.until(lambda: by_dns(node, answers) == 5, timeout=5)
+        await cluster.until(lambda: dns_count(node, responder) == 5, timeout=5)
         first = await over_http(app)
         assert healthy(first) == 5
-        heard = []
+        wakeups = []
 
         async def wait():
             index = first.headers["X-Consul-Index"]
-            heard.append((await over_http(app, f"&index={index}&wait=10m"), trio.current_time()))
+            wakeups.append((await over_http(app, f"&index={index}&wait=10m"), trio.current_time()))
 
         nursery.start_soon(wait)
         events = node.events()
@@ -59,20 +59,21 @@ async def fail_and_return():
             if isinstance(event, MemberFailed):
                 break
         failed = trio.current_time()
-        assert by_dns(node, answers) == 4
+        assert dns_count(node, responder) == 4
         assert healthy(await over_http(app)) == 4
-        assert by_dns(node, answers, "n4.node.consul") == 1  # to log in there
-        await cluster.until(lambda: heard, timeout=5)
-        response, at = heard[0]
+        # The failed member stays resolvable, so that an operator can log in to its host.
+        assert dns_count(node, responder, "n4.node.consul") == 1
+        await cluster.until(lambda: wakeups, timeout=5)
+        response, at = wakeups[0]
         assert healthy(response) == 4
         cluster.partition({"n0", "n1"}, {"n2", "n3"})
-        await cluster.until(lambda: by_dns(node, answers) == 2, timeout=60)
+        await cluster.until(lambda: dns_count(node, responder) == 2, timeout=60)
         assert healthy(await over_http(app)) == 2
         cluster.heal()
-        await cluster.until(lambda: by_dns(node, answers) == 4, timeout=60)
+        await cluster.until(lambda: dns_count(node, responder) == 4, timeout=60)
         nursery.cancel_scope.cancel()
         return at - failed
 
 
-def test_the_instances_of_a_failed_member_go_with_the_verdict():
+def test_instances_are_removed_when_member_is_declared_failed():
     assert run(fail_and_return, seed=7).value < 0.001

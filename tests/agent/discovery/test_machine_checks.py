@@ -1,4 +1,4 @@
-"""Checks of a machine: they count for all services of its member, wherever these are asked for."""
+"""Tests of host-level checks, which affect all of a member's services in every API."""
 
 import json
 
@@ -21,7 +21,7 @@ DISK = {"id": "disk", "ttl": "1h"}
 PASSING = {"status": "passing"}
 
 
-async def test_a_critical_check_takes_out_all_services_of_its_member_alone():
+async def test_critical_host_check_affects_only_its_members_services():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
         for node in (a, b):
             node.services.register("web", port=80 if node is a else 81)
@@ -45,7 +45,7 @@ async def test_a_critical_check_takes_out_all_services_of_its_member_alone():
         assert b.services.machine_checks() == {}
 
 
-async def test_maintenance_of_a_machine_leaves_that_of_a_service_as_it_is():
+async def test_host_maintenance_preserves_service_maintenance():
     async with Node(config("a")) as a:
         for name in ("web", "db"):
             a.services.register(name)
@@ -56,7 +56,7 @@ async def test_maintenance_of_a_machine_leaves_that_of_a_service_as_it_is():
         assert [each.id for each in a.services.own() if each.healthy] == ["web"]
 
 
-async def test_the_record_of_a_machine_is_no_service():
+async def test_host_record_is_not_exposed_as_service():
     async with Node(config("a")) as a:
         a.services.add_check(None, DISK)
         assert a.services.names() == {}
@@ -66,7 +66,7 @@ async def test_the_record_of_a_machine_is_no_service():
                 call("")
 
 
-async def test_states_survive_a_restart_and_checks_of_the_settings_only_in_these(tmp_path):
+async def test_restart_keeps_check_states_and_drops_unconfigured_checks(tmp_path):
     settings = {"queue": DISK | PASSING, "disk": {"command": "true", "interval": "1s"}}
     async with Node(config("a", data_dir=tmp_path, checks=settings)) as a:
         a.services.add_check(None, {"name": "backup", "ttl": "1h"})
@@ -89,7 +89,7 @@ async def until_status(node, check, status):
     await until(holds)
 
 
-async def test_new_settings_add_replace_and_end_checks():
+async def test_reload_adds_replaces_and_removes_checks():
     async with Node(config("a", checks={"one": {"ttl": "1h"}, "two": {"ttl": "1h"}})) as a:
         a.services.report("two", "passing")
         inner.change_settings(a, {"checks": {"two": {"ttl": "2h"}, "three": {"ttl": "1h"}}})
@@ -102,11 +102,11 @@ async def test_new_settings_add_replace_and_end_checks():
         assert [each.id for each in a.services.own_machine_checks()] == ["two"]
         inner.change_settings(a, {"checks": {}})
         assert a.services.own_machine_checks() == ()
-        assert a._checks.number == 0
+        assert a._runtime.checks.number == 0
 
 
-async def test_a_machine_has_only_so_many_checks(monkeypatch):
-    monkeypatch.setattr(definitions, "CHECKS_MAX", 2)
+async def test_host_check_count_is_limited(monkeypatch):
+    monkeypatch.setattr(definitions, "MAX_CHECKS", 2)
     async with Node(config("a", checks={"one": {"ttl": "1h"}})) as a:
         a.services.add_check(None, {"name": "two", "ttl": "1h"})
         with pytest.raises(OverLimit):
@@ -119,20 +119,20 @@ async def test_a_machine_has_only_so_many_checks(monkeypatch):
     ("settings", "why"),
     [
         ({"checks": []}, "not a table"),
-        ({"checks": {"disk": {"ttl": "soon"}}}, "disk: 'soon' is not a length"),
-        ({"checks": {"disk": "df"}}, "disk: a check is a table"),
+        ({"checks": {"disk": {"ttl": "soon"}}}, "disk: 'soon' is not a valid duration"),
+        ({"checks": {"disk": "df"}}, "disk: a check must be a table"),
         ({"checks": {"": {"ttl": "1m"}}}, "empty"),
-        ({"checks": {f"{n}": {"ttl": "1m"} for n in range(definitions.CHECKS_MAX + 1)}}, "more"),
+        ({"checks": {f"{n}": {"ttl": "1m"} for n in range(definitions.MAX_CHECKS + 1)}}, "more"),
         ({"checks": {"a": DISK}, "services": {"web": {"check": {**DISK, "id": "a"}}}}, "of 'web'"),
     ],
 )
-def test_settings_that_are_no_checks_are_refused(settings, why):
+def test_invalid_check_settings_are_rejected(settings, why):
     with pytest.raises(ConfigError, match=why) as error:
         Config(**settings)
     assert error.value.field == "checks"
 
 
-async def test_consuls_clients_register_checks_without_a_service():
+async def test_consul_api_registers_host_level_checks():
     async with doors() as agent:
         await agent.put("agent/service/register", {"Name": "web", "Port": 80})
         body = {"Name": "disk usage", "TTL": "1h", "Notes": "of /"}
@@ -151,31 +151,31 @@ async def test_consuls_clients_register_checks_without_a_service():
         assert [each["CheckID"] for each in entry["Checks"]] == ["serfHealth", "disk usage"]
         assert await agent.get("health/service/web?passing") == []
         assert (await agent.ask("GET", "agent/health/service/name/web")).status == 503
-        assert await addresses(agent, "web.service.consul") == dns.rcode.NXDOMAIN
+        assert await dns_rcode(agent, "web.service.consul") == dns.rcode.NXDOMAIN
 
         first = await agent.ask("GET", "health/service/web?passing")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.put, "agent/check/pass/disk%20usage?note=61%25")
             with trio.fail_after(10):
-                question = f"health/service/web?passing&index={first.index}&wait=1m"
-                (entry,) = (await agent.ask("GET", question)).value
+                query = f"health/service/web?passing&index={first.index}&wait=1m"
+                (entry,) = (await agent.ask("GET", query)).value
         assert entry["Checks"][1]["Output"] == "61%"
-        assert await addresses(agent, "web.service.consul") == dns.rcode.NOERROR
+        assert await dns_rcode(agent, "web.service.consul") == dns.rcode.NOERROR
         await agent.put("agent/check/deregister/disk%20usage")
         assert await agent.get("agent/checks") == {}
 
 
-async def addresses(agent, name):
-    """The code of the answer to a DNS question."""
-    question = dns.message.make_query(name, "A")
+async def dns_rcode(agent, name):
+    """Return the response code for an A query for `name`."""
+    query = dns.message.make_query(name, "A")
     sock = trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM)
     with sock, trio.fail_after(10):
         await sock.connect(tuple(agent.dns))
-        await sock.send(question.to_wire())
+        await sock.send(query.to_wire())
         return dns.message.from_wire(await sock.recv(4096)).rcode()
 
 
-async def test_maintenance_of_a_node_is_a_check_of_it():
+async def test_node_maintenance_appears_as_host_check():
     async with doors() as agent:
         await agent.put("agent/maintenance?enable=true&reason=new+disks")
         await agent.put("agent/service/register", {"Name": "web"})
@@ -193,27 +193,27 @@ async def test_maintenance_of_a_node_is_a_check_of_it():
     ("body", "status", "text"),
     [
         ({"TTL": "1m"}, 400, "Missing check name"),
-        ({"Name": "x"}, 400, "has one of the options"),
+        ({"Name": "x"}, 400, "must have one of the options"),
         ({"Name": "x", "Args": ["true"]}, 400, "command"),
         ({"Name": "x", "TTL": "1m", "ServiceID": "none"}, 404, "Unknown service ID"),
     ],
 )
-async def test_a_check_that_cannot_be_is_refused(body, status, text):
+async def test_invalid_check_registration_is_rejected(body, status, text):
     async with doors() as agent:
         reply = await agent.ask("PUT", "agent/check/register", json.dumps(body))
         assert (reply.status, text in reply.body.decode()) == (status, True), reply
         assert await agent.get("agent/checks") == {}
 
 
-async def test_a_token_for_some_services_is_not_for_the_machine(tmp_path):
-    made = {"all": tokens.new("write"), "web": tokens.new("write", prefix="web")}
-    (tmp_path / "tokens").write_text("\n".join(token.line() for _, token in made.values()))
+async def test_prefixed_token_cannot_modify_host_checks(tmp_path):
+    issued = {"all": tokens.new("write"), "web": tokens.new("write", prefix="web")}
+    (tmp_path / "tokens").write_text("\n".join(token.line() for _, token in issued.values()))
     body = json.dumps({"Name": "disk", "TTL": "1m"})
     async with doors(http_tokens=tmp_path / "tokens") as agent:
         for name, status in (("web", 403), ("all", 200)):
-            token = {"X-Consul-Token": made[name][0]}
+            token = {"X-Consul-Token": issued[name][0]}
             reply = await agent.ask("PUT", "agent/check/register", body, token)
             assert reply.status == status
-        web = {"X-Consul-Token": made["web"][0]}
+        web = {"X-Consul-Token": issued["web"][0]}
         for path in ("check/fail/disk", "check/deregister/disk", "maintenance?enable=true"):
             assert (await agent.ask("PUT", f"agent/{path}", "", web)).status == 403

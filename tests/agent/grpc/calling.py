@@ -1,4 +1,4 @@
-"""Calls of an agent with grpcio, as a program makes them."""
+"""Helpers for calling an agent with grpcio, as an application would."""
 
 from contextlib import contextmanager
 
@@ -11,11 +11,11 @@ from coterie.agent.grpc.values import v1
 from tests.agent.http.served import served
 
 SECONDS = 20
-"""The deadline of calls that are expected to end."""
+"""The deadline for calls that are expected to complete."""
 
 
 class Agent:
-    """The services of one agent."""
+    """Client stubs for an agent's services."""
 
     def __init__(self, channel):
         self.channel = channel
@@ -26,30 +26,30 @@ class Agent:
         self.health = Stub(channel, "grpc.health.v1.Health")
 
     def write(self, **change):
-        """Make one change, and return its result."""
+        """Apply one change and return its result."""
         request = v1.WriteRequest(changes=[v1.Change(**change)])
         return self.data.Write(request, timeout=SECONDS).results[0]
 
     def get(self, name):
-        """A value by name."""
+        """Return the value called `name`."""
         return self.data.Get(v1.GetRequest(names=[name]), timeout=SECONDS).values[0]
 
 
 async def with_agent(check, **settings):
-    """Run a check in a thread, with the services of an agent that has these settings."""
+    """Start an agent with `settings` and run `check(Agent)` in a thread."""
 
-    def run(place):
-        with grpc.insecure_channel(place) as channel:
+    def run(address):
+        with grpc.insecure_channel(address) as channel:
             check(Agent(channel))
 
-    async with served(**settings) as place:
-        await trio.to_thread.run_sync(run, place)
+    async with served(**settings) as address:
+        await trio.to_thread.run_sync(run, address)
 
 
 @contextmanager
-def fails(status, said=""):
-    """The call in the block ends with this status, and says this."""
+def fails(status, message=""):
+    """Assert that the block raises an RPC error with `status` whose details contain `message`."""
     with pytest.raises(grpc.RpcError) as raised:
         yield
     assert raised.value.code() == status, raised.value.details()
-    assert said in raised.value.details(), raised.value.details()
+    assert message in raised.value.details(), raised.value.details()

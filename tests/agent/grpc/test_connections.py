@@ -1,4 +1,4 @@
-"""gRPC calls and the connections that they come on."""
+"""Tests of gRPC connection handling."""
 
 import queue
 import socket
@@ -26,34 +26,36 @@ from tests.agent.http.served import served
 from tests.node.test_node import until
 
 
-async def test_a_client_may_wait_for_an_answer_before_it_asks_on():
+async def test_bidirectional_stream_responds_before_next_request():
     def check(agent):
-        asked = queue.SimpleQueue()
+        requests = queue.SimpleQueue()
         stub = Stub(agent.channel, "grpc.reflection.v1.ServerReflection")
-        answers = stub.ServerReflectionInfo(iter(asked.get, None), timeout=SECONDS)
+        responses = stub.ServerReflectionInfo(iter(requests.get, None), timeout=SECONDS)
         for name in ("coterie.proto", "health.proto"):
-            asked.put(reflection.ServerReflectionRequest(file_by_filename=name))
-            assert next(answers).file_descriptor_response.file_descriptor_proto
-        asked.put(None)
-        assert not [*answers]
+            requests.put(reflection.ServerReflectionRequest(file_by_filename=name))
+            assert next(responses).file_descriptor_response.file_descriptor_proto
+        requests.put(None)
+        assert not [*responses]
 
     await with_agent(check)
 
 
-async def test_calls_hear_why_they_are_refused_or_broken_off(tmp_path, monkeypatch):
-    monkeypatch.setattr(streams, "KEEP_ALIVE", 0.05)
+async def test_rejected_and_aborted_calls_report_reason(tmp_path, monkeypatch):
+    monkeypatch.setattr(streams, "KEEP_ALIVE_SECONDS", 0.05)
     secret, token = new("admin")
     file = tmp_path / "tokens"
     file.write_text(token.line())
-    shown = [("authorization", f"Bearer {secret}")]
+    credentials = [("authorization", f"Bearer {secret}")]
 
     def check(agent):
-        with fails(grpc.StatusCode.UNAUTHENTICATED, "asks for a bearer token"):
+        with fails(grpc.StatusCode.UNAUTHENTICATED, "requires a bearer token"):
             agent.get("a")
         change = v1.Change(name="a", register=to_message("x" * 5_000_000))
         with fails(grpc.StatusCode.RESOURCE_EXHAUSTED, "more than 4194304 bytes"):
-            agent.data.Write(v1.WriteRequest(changes=[change]), timeout=SECONDS, metadata=shown)
-        changes = agent.data.Watch(v1.WatchRequest(), timeout=SECONDS, metadata=shown)
+            agent.data.Write(
+                v1.WriteRequest(changes=[change]), timeout=SECONDS, metadata=credentials
+            )
+        changes = agent.data.Watch(v1.WatchRequest(), timeout=SECONDS, metadata=credentials)
         next(changes)
         file.write_text(new("admin")[1].line())
         with fails(grpc.StatusCode.UNAUTHENTICATED, "no longer valid"):
@@ -62,7 +64,7 @@ async def test_calls_hear_why_they_are_refused_or_broken_off(tmp_path, monkeypat
     await with_agent(check, http_tokens=file)
 
 
-async def test_a_client_without_tls_hears_that_the_agent_has_it(tmp_path):
+async def test_plaintext_client_gets_https_required_error(tmp_path):
     server = signed(authority(tmp_path), "server")
 
     def check(agent):
@@ -72,8 +74,8 @@ async def test_a_client_without_tls_hears_that_the_agent_has_it(tmp_path):
     await with_agent(check, http_cert=server.cert, http_key=server.key)
 
 
-async def test_kubernetes_asks_for_the_health_without_a_token(tmp_path):
-    """It has neither TLS nor metadata for its probes over gRPC."""
+async def test_health_port_requires_no_token(tmp_path):
+    """Kubernetes gRPC probes support neither TLS nor metadata."""
     file = tmp_path / "tokens"
     file.write_text(new("admin")[1].line())
     config = Config(
@@ -99,7 +101,7 @@ async def test_kubernetes_asks_for_the_health_without_a_token(tmp_path):
             nursery.cancel_scope.cancel()
 
 
-async def test_one_connection_has_room_for_many_watches():
+async def test_connection_supports_many_concurrent_watches():
     def check(agent):
         watches = [agent.data.Watch(v1.WatchRequest(), timeout=SECONDS) for _ in range(150)]
         assert all(next(watch).events for watch in watches)
@@ -107,42 +109,49 @@ async def test_one_connection_has_room_for_many_watches():
     await with_agent(check)
 
 
-async def test_an_idle_connection_stays_open(monkeypatch):
-    monkeypatch.setattr(server, "IDLE_SECONDS", 0.05)
+async def test_idle_grpc_connection_stays_open(monkeypatch):
+    monkeypatch.setattr(server, "IDLE_TIMEOUT_SECONDS", 0.05)
     states = []
 
-    def check(place):
-        with grpc.insecure_channel(place) as channel:
+    def check(address):
+        with grpc.insecure_channel(address) as channel:
             channel.subscribe(states.append)
             Agent(channel).get("a")
-            host, port = place.split(":")
+            host, port = address.split(":")
             with socket.create_connection((host, int(port)), SECONDS) as other:
-                assert other.recv(1) == b""  # it was idle for less time, and is closed
+                # This newer connection times out, so the gRPC one has been idle long enough too.
+                assert other.recv(1) == b""
             Agent(channel).get("a")
 
-    async with served() as place:
-        await trio.to_thread.run_sync(check, place)
+    async with served() as address:
+        await trio.to_thread.run_sync(check, address)
     assert states.count(grpc.ChannelConnectivity.READY) == 1
 
 
 @pytest.mark.parametrize("path", ["/coterie.v1.Data/Watch", "/grpc.health.v1.Health/Watch"])
-async def test_nothing_is_left_of_a_client_that_has_gone(path):
-    """Its connection breaks while a call is under way."""
+async def test_client_disconnect_leaks_no_tasks(path):
+    """The connection breaks while a call is in progress."""
 
-    def go(place):
-        host, port = place.split(":")
+    def call_and_disconnect(address):
+        host, port = address.split(":")
         connection = H2Connection()
         connection.initiate_connection()
-        method = [(":method", "POST"), (":scheme", "http"), (":authority", place), (":path", path)]
+        method = [
+            (":method", "POST"),
+            (":scheme", "http"),
+            (":authority", address),
+            (":path", path),
+        ]
         kind = [("content-type", "application/grpc"), ("te", "trailers")]
         connection.send_headers(1, method + kind)
-        connection.send_data(1, bytes(5), end_stream=True)  # a message without fields
+        # Five zero bytes are the frame of an empty message.
+        connection.send_data(1, bytes(5), end_stream=True)
         with socket.create_connection((host, int(port)), SECONDS) as client:
             client.sendall(connection.data_to_send())
             events = []
             while not any(isinstance(event, ResponseReceived) for event in events):
                 events = connection.receive_data(client.recv(65536))
 
-    async with served() as place:
-        await trio.to_thread.run_sync(go, place)
+    async with served() as address:
+        await trio.to_thread.run_sync(call_and_disconnect, address)
         await until(lambda: not any("Http2" in line for line in tasks()))

@@ -1,4 +1,4 @@
-"""Leaders and presence over gRPC: they last as long as the call of a client."""
+"""Tests of leader election and presence over gRPC, which last as long as the client's call."""
 
 import grpc
 
@@ -6,7 +6,7 @@ from coterie.agent.grpc.values import to_message, v1
 from tests.agent.grpc.calling import SECONDS, fails, with_agent
 
 
-async def test_a_client_leads_until_its_call_ends():
+async def test_leadership_is_held_until_call_ends():
     def check(agent):
         leader = v1.GetLeaderRequest(name="job")
         with fails(grpc.StatusCode.NOT_FOUND, "no member leads 'job'"):
@@ -26,7 +26,7 @@ async def test_a_client_leads_until_its_call_ends():
     await with_agent(check)
 
 
-async def test_an_entry_is_there_until_its_call_ends():
+async def test_presence_entry_exists_until_call_ends():
     ann = to_message("ann")
 
     def check(agent):

@@ -1,4 +1,4 @@
-"""The data of an agent over gRPC: every type, many changes at once, and watches."""
+"""Tests of the gRPC Data service: all data types, atomic batches and watches."""
 
 from contextlib import aclosing
 
@@ -6,9 +6,9 @@ import grpc
 import pytest
 
 from coterie.agent.grpc import data
-from coterie.agent.grpc.data import DataCalls
-from coterie.agent.grpc.framing import Failure
-from coterie.agent.grpc.values import LEVELS_MAX, from_message, to_message, v1
+from coterie.agent.grpc.data import DataHandler
+from coterie.agent.grpc.framing import GrpcError
+from coterie.agent.grpc.values import MAX_NESTING_DEPTH, from_message, to_message, v1
 from coterie.node import Config, Node, subscriptions
 from tests.agent.grpc.calling import SECONDS, fails, with_agent
 from tests.node import waiting
@@ -31,7 +31,7 @@ TYPES = {
         {"b": 7},
     ),
 }
-"""For each type two changes, and the value after each. A flag that is off is not in use."""
+"""For each type, two changes and the value after each. A disabled flag counts as absent."""
 
 
 async def test_every_type_is_written_read_listed_and_dropped():
@@ -48,13 +48,13 @@ async def test_every_type_is_written_read_listed_and_dropped():
         assert [name.name for name in listed.names] == ["map", "mvregister"]
         agent.data.Drop(v1.DropRequest(name="map"), timeout=SECONDS)
         assert agent.get("map") == v1.NamedValue(name="map")
-        with fails(grpc.StatusCode.NOT_FOUND, "nothing under 'map'"):
+        with fails(grpc.StatusCode.NOT_FOUND, "no value exists under 'map'"):
             agent.data.Drop(v1.DropRequest(name="map"), timeout=SECONDS)
 
     await with_agent(check)
 
 
-async def test_a_register_may_end():
+async def test_register_expires_after_ttl():
     def check(agent):
         agent.write(name="lasting", register=TEXT, ttl_seconds=3600)
         agent.write(name="brief", register=TEXT, ttl_seconds=0.05)
@@ -64,7 +64,7 @@ async def test_a_register_may_end():
     await with_agent(check)
 
 
-async def test_a_full_node_says_so():
+async def test_write_to_full_node_returns_resource_exhausted():
     def check(agent):
         agent.write(name="first", register=to_message("x" * 5000))
         with fails(grpc.StatusCode.RESOURCE_EXHAUSTED, "this node is full"):
@@ -73,19 +73,19 @@ async def test_a_full_node_says_so():
     await with_agent(check, memory_limit="4 KiB")
 
 
-async def test_one_call_does_not_get_all_data_many_times(monkeypatch):
-    monkeypatch.setattr(data, "VALUES_BYTES_MAX", 10_000)
+async def test_get_limits_total_response_size(monkeypatch):
+    monkeypatch.setattr(data, "MAX_GET_BYTES", 10_000)
 
     def check(agent):
         agent.write(name="large", register=to_message("x" * 9000))
         assert len(agent.data.Get(v1.GetRequest(names=["large"] * 2), timeout=SECONDS).values) == 2
-        with fails(grpc.StatusCode.RESOURCE_EXHAUSTED, "ask for fewer"):
+        with fails(grpc.StatusCode.RESOURCE_EXHAUSTED, "request fewer"):
             agent.data.Get(v1.GetRequest(names=["large"] * 3), timeout=SECONDS)
 
     await with_agent(check)
 
 
-async def test_values_within_a_map_of_values_have_a_path():
+async def test_nested_ormap_values_are_addressed_by_path():
     def check(agent):
         agent.write(name="carts", path=["ann", "milk"], counter={"increment": 2})
         agent.write(name="carts", path=["ann", "notes"], set={"add": [TEXT]})
@@ -95,15 +95,15 @@ async def test_values_within_a_map_of_values_have_a_path():
         agent.write(name="carts", path=["ann"], ormap={"delete": ["milk"]})
         agent.write(name="carts", ormap={"delete": ["bob", "eve"]})
         assert from_message(agent.get("carts").value) == {"ann": {"notes": ["x"]}}
-        with fails(grpc.StatusCode.INVALID_ARGUMENT, "no values of type map"):
+        with fails(grpc.StatusCode.INVALID_ARGUMENT, "cannot hold values of type map"):
             agent.write(name="carts", path=["ann"], map={"put": {"a": TEXT}})
 
     await with_agent(check)
 
 
-async def test_changes_happen_together_or_not_at_all():
+async def test_write_batch_is_atomic():
     good = v1.Change(name="a", counter={"increment": 1})
-    wrong = {
+    invalid = {
         grpc.StatusCode.FAILED_PRECONDITION: [
             v1.Change(name="a", set={"add": [TEXT]}),
             v1.Change(name="b", bounded={"increment": -1}),
@@ -122,7 +122,7 @@ async def test_changes_happen_together_or_not_at_all():
     }
 
     def check(agent):
-        for status, changes in wrong.items():
+        for status, changes in invalid.items():
             for change in changes:
                 with fails(status):
                     request = v1.WriteRequest(changes=[good, change])
@@ -134,18 +134,18 @@ async def test_changes_happen_together_or_not_at_all():
     await with_agent(check)
 
 
-async def test_a_member_passes_on_what_it_has_just_added():
+async def test_bounded_counter_transfers_rights_added_in_same_change():
     async with (
         Node(Config(name="one", bind="127.0.0.1:0")) as one,
         Node(Config(name="two", bind="127.0.0.1:0", join=[str(one.address)])),
     ):
         await until(lambda: len(one.members()) == 2)
         change = v1.Change(name="b", bounded={"increment": 5, "transfer": {"two": 3}})
-        await DataCalls(one).write(v1.WriteRequest(changes=[change]))
+        await DataHandler(one).write(v1.WriteRequest(changes=[change]))
         assert one.bounded("b").rights == 2
 
 
-async def test_a_write_waits_for_as_many_members_as_asked_for():
+async def test_write_waits_for_requested_acks():
     def check(agent):
         change = v1.Change(name="a", counter={"increment": 1})
         agent.data.Write(v1.WriteRequest(changes=[change], acks="majority"), timeout=SECONDS)
@@ -153,18 +153,19 @@ async def test_a_write_waits_for_as_many_members_as_asked_for():
         with fails(grpc.StatusCode.DEADLINE_EXCEEDED, "held by 1 of 2 members"):
             agent.data.Write(request, timeout=SECONDS)
         for acks in ("0", "most", "-1"):
-            with fails(grpc.StatusCode.INVALID_ARGUMENT, "acks: "):
+            with fails(grpc.StatusCode.INVALID_ARGUMENT, "acks must be "):
                 agent.data.Write(v1.WriteRequest(changes=[change], acks=acks), timeout=SECONDS)
         for seconds in (-1, float("nan")):
             request = v1.WriteRequest(changes=[change], acks="1", timeout_seconds=seconds)
             with fails(grpc.StatusCode.INVALID_ARGUMENT, "timeout_seconds: "):
                 agent.data.Write(request, timeout=SECONDS)
-        assert agent.get("a").value.int_value == 2  # that of the second call has stayed
+        # The write that timed out was not rolled back.
+        assert agent.get("a").value.int_value == 2
 
     await with_agent(check)
 
 
-async def test_all_plain_data_comes_back_as_it_was():
+async def test_plain_values_round_trip():
     data = [None, True, 0, -(2**63), 2**64 - 1, 0.5, float("inf"), "", "\0ü/", b"\xff", [], {}]
     data += [{"a": [1, {"b": None}]}]
 
@@ -172,7 +173,7 @@ async def test_all_plain_data_comes_back_as_it_was():
         agent.write(name="r", register=to_message(data))
         assert from_message(agent.get("r").value) == data
         deep = None
-        for _ in range(LEVELS_MAX):
+        for _ in range(MAX_NESTING_DEPTH):
             deep = {"a": deep}
         agent.write(name="deep", register=to_message(deep["a"]))
         assert from_message(agent.get("deep").value) == deep["a"]
@@ -180,12 +181,12 @@ async def test_all_plain_data_comes_back_as_it_was():
     await with_agent(check)
 
 
-async def test_values_of_embedded_nodes_are_shown_or_refused():
+async def test_bytes_keys_are_base64_encoded_and_deep_values_rejected():
     deep = None
-    for _ in range(LEVELS_MAX):
+    for _ in range(MAX_NESTING_DEPTH):
         deep = {"a": deep}
     async with Node(Config(bind="127.0.0.1:0")) as node:
-        calls = DataCalls(node)
+        calls = DataHandler(node)
         node.map("m")[b"\xff"] = 1
         node.register("deep").set(deep)
         (found,) = (await calls.get(v1.GetRequest(names=["m"]))).values
@@ -195,12 +196,13 @@ async def test_values_of_embedded_nodes_are_shown_or_refused():
             await calls.get_entries(v1.GetEntriesRequest(name="m", prefix="b"))
         ) as found:
             assert [entry.key async for part in found for entry in part.entries] == ["bee"]
-        with pytest.raises(Failure, match="nested in more than 30 levels"):
+        with pytest.raises(GrpcError, match="nested in more than 30 levels"):
             await calls.get(v1.GetRequest(names=["deep"]))
 
 
-async def test_the_entries_of_a_large_map_come_in_order():
-    count = 5000  # more than a stream may send before its client has read some
+async def test_get_entries_streams_large_map_in_key_order():
+    # The response must exceed the stream's flow-control window.
+    count = 5000
     keys = [f"{number:05}" for number in range(count)]
 
     def entries(agent, **selected):
@@ -222,8 +224,8 @@ async def test_the_entries_of_a_large_map_come_in_order():
     await with_agent(check)
 
 
-def told(messages):
-    """The events up to the next position, each as its kind with what it tells."""
+def read_until_position(messages):
+    """Return the watch events up to the next position, as (kind, payload) pairs."""
     found = []
     while not found or found[-1][0] != "position":
         for event in next(messages).events:
@@ -232,7 +234,7 @@ def told(messages):
     return found
 
 
-async def test_a_watch_tells_what_there_is_and_then_each_change():
+async def test_watch_sends_snapshot_then_changes():
     on = v1.NamedValue(name="shop/open", type="TYPE_FLAG", value=to_message(True))
 
     def check(agent):
@@ -240,31 +242,31 @@ async def test_a_watch_tells_what_there_is_and_then_each_change():
         agent.write(name="shop/set", set={"add": [TEXT]})
         agent.write(name="other", flag=True)
         changes = agent.data.Watch(v1.WatchRequest(prefix="shop/"), timeout=SECONDS)
-        *first, (_, position) = told(changes)
+        *first, (_, position) = read_until_position(changes)
         added = ("added", v1.SetElement(name="shop/set", element=TEXT))
         assert first == [("snapshot", v1.Snapshot()), ("changed", on), added]
         entry = v1.MapEntry(name="shop/map", key="a", value=NUMBER)
         agent.write(name="other", flag=True)
         agent.write(name="shop/map", map={"put": {"a": NUMBER}})
-        assert told(changes)[0] == ("put", entry)
+        assert read_until_position(changes)[0] == ("put", entry)
         agent.write(name="shop/map", map={"delete": ["a"]})
-        assert told(changes)[0] == ("deleted", v1.MapKey(name="shop/map", key="a"))
+        assert read_until_position(changes)[0] == ("deleted", v1.MapKey(name="shop/map", key="a"))
         changes.cancel()
         agent.write(name="shop/set", set={"remove": [TEXT]})
         request = v1.WatchRequest(prefix="shop/", since=position)
-        again = told(agent.data.Watch(request, timeout=SECONDS))
+        again = read_until_position(agent.data.Watch(request, timeout=SECONDS))
         assert {kind for kind, _ in again} == {"removed", "deleted", "position"}
-        with fails(grpc.StatusCode.INVALID_ARGUMENT, "no position of a watch"):
+        with fails(grpc.StatusCode.INVALID_ARGUMENT, "not a valid watch position"):
             next(agent.data.Watch(v1.WatchRequest(since="x"), timeout=SECONDS))
 
     await with_agent(check)
 
 
-async def test_a_watch_that_lags_says_so_and_begins_again(monkeypatch):
-    monkeypatch.setattr(subscriptions, "PENDING", 2)
+async def test_lagging_watch_reports_lag_and_resends_snapshot(monkeypatch):
+    monkeypatch.setattr(subscriptions, "MAX_PENDING", 2)
     async with (
         Node(Config(bind="127.0.0.1:0")) as node,
-        aclosing(await DataCalls(node).watch(v1.WatchRequest())) as messages,
+        aclosing(await DataHandler(node).watch(v1.WatchRequest())) as messages,
     ):
 
         async def kinds():

@@ -1,4 +1,4 @@
-"""What holds for every gRPC call: deadlines, compression, tokens, TLS, and what the page shows."""
+"""Tests of behavior common to all RPCs (deadlines, compression, tokens, TLS) and doc examples."""
 
 import json
 import re
@@ -30,18 +30,18 @@ PAGE = ROOT / "docs" / "grpc.md"
 PLUGIN = shutil.which("grpc_ruby_plugin")
 
 ADDRESS = "127.0.0.1:7848"
-"""That of the agent in the examples."""
+"""The agent address used in the documentation examples."""
 
 
 @pytest.mark.needs("protoc")
-def test_the_descriptors_are_those_of_the_proto_files(tmp_path):
+def test_descriptor_set_matches_proto_files(tmp_path):
     out = tmp_path / "descriptors"
     files = sorted(path.name for path in PROTOS.glob("*.proto"))
     subprocess.run(["protoc", f"--descriptor_set_out={out}", *files], cwd=PROTOS, check=True)
     assert type(FILES).FromString(out.read_bytes()) == FILES, "see agent/grpc/descriptors.py"
 
 
-def test_every_call_has_its_need():
+def test_every_rpc_declares_required_scope():
     calls = {f"/{name}/{call.name}" for name, found in services().items() for call in found.methods}
     assert calls == set(NEEDS)
 
@@ -54,27 +54,27 @@ def example(language):
 
 
 async def run_example(*command):
-    """What a program prints that is given the address of an agent in place of its own."""
-    async with served() as place:
+    """Run an example program against a test agent and return its output."""
+    async with served() as address:
         done = await trio.run_process(
-            [word.replace(ADDRESS, place) for word in command], capture_stdout=True
+            [word.replace(ADDRESS, address) for word in command], capture_stdout=True
         )
     return done.stdout.decode()
 
 
-async def test_the_python_example_runs():
+async def test_python_example_runs():
     assert await run_example(sys.executable, "-c", example("py")) == "5\ndark\n"
 
 
 @pytest.mark.needs("protoc")
 @pytest.mark.needs("grpc_ruby_plugin", "ruby")
-async def test_the_ruby_example_runs_with_generated_code(tmp_path):
+async def test_ruby_example_runs_with_generated_code(tmp_path):
     out = [f"--ruby_out={tmp_path}", f"--grpc_out={tmp_path}", f"--plugin=protoc-gen-grpc={PLUGIN}"]
     await trio.run_process(["protoc", "-I", PROTOS, *out, "coterie.proto"])
     assert await run_example("ruby", "-I", str(tmp_path), "-e", example("ruby")) == "5\ndark\n"
 
 
-async def test_a_call_ends_at_its_deadline():
+async def test_call_ends_at_deadline():
     def check(agent):
         with fails(grpc.StatusCode.DEADLINE_EXCEEDED):
             list(agent.data.Watch(v1.WatchRequest(), timeout=0.2))
@@ -86,13 +86,13 @@ async def test_a_call_ends_at_its_deadline():
 
 
 class Client:
-    """An ASGI connection over which one message was sent."""
+    """A fake ASGI connection on which one empty message has been sent."""
 
     def __init__(self, **headers):
         self.sent = []
         named = [(name.encode(), value.encode()) for name, value in headers.items()]
         self.scope = {"type": "http", "path": "/", "http_version": "2", "headers": named}
-        self.scope[GONE] = lambda do: setattr(self, "goes", do)
+        self.scope[GONE] = lambda callback: setattr(self, "disconnect", callback)
         self.incoming, self.receive = trio.open_memory_channel(10)
         self.incoming.send_nowait({"type": "http.request", "body": b"\0\0\0\0\0"})
 
@@ -104,40 +104,40 @@ class Client:
 
 
 async def endless(_):
-    async def answers():
+    async def responses():
         yield b"x"
         await trio.sleep_forever()
 
-    return answers()
+    return responses()
 
 
-async def test_a_call_ends_when_its_client_has_gone(autojump_clock):
+async def test_call_ends_when_client_disconnects(autojump_clock):
     client = Client()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(CallResponse(endless), client.scope, client.receive.receive, client.send)
         await trio.testing.wait_all_tasks_blocked()
         assert client.sent[-1]["body"] == b"\0\0\0\0\1x"
-        client.goes()
+        client.disconnect()
 
 
-async def test_the_agent_keeps_the_deadline_too(autojump_clock):
+async def test_server_enforces_grpc_timeout_header(autojump_clock):
     for header, seconds in (("2S", 2), ("1500m", 1.5), ("1M", 60), ("00000010u", 1e-5)):
-        client, began = Client(**{"grpc-timeout": header}), trio.current_time()
+        client, started = Client(**{"grpc-timeout": header}), trio.current_time()
         await CallResponse(endless)(client.scope, client.receive.receive, client.send)
         assert client.status()[b"grpc-status"] == b"4"
-        assert trio.current_time() - began == pytest.approx(seconds)
+        assert trio.current_time() - started == pytest.approx(seconds)
     client = Client(**{"grpc-timeout": "soon"})
     await CallResponse(endless)(client.scope, client.receive.receive, client.send)
     assert client.status()[b"grpc-status"] == b"3"
 
 
-async def test_compressed_messages_are_read_and_unknown_compression_is_refused():
+async def test_gzip_is_accepted_and_other_encodings_are_rejected():
     request = v1.WriteRequest(changes=[v1.Change(name="r", register=to_message("x" * 100_000))])
 
     def check(agent):
         agent.data.Write(request, timeout=SECONDS, compression=grpc.Compression.Gzip)
         assert len(agent.get("r").value.string_value) == 100_000
-        with fails(grpc.StatusCode.UNIMPLEMENTED, "with gzip, not with 'deflate'"):
+        with fails(grpc.StatusCode.UNIMPLEMENTED, "must be gzip, got 'deflate'"):
             agent.data.Write(request, timeout=SECONDS, compression=grpc.Compression.Deflate)
         request.changes[0].register.string_value = "x" * 5_000_000
         with fails(grpc.StatusCode.RESOURCE_EXHAUSTED, "more than 4194304 bytes"):
@@ -146,7 +146,7 @@ async def test_compressed_messages_are_read_and_unknown_compression_is_refused()
     await with_agent(check)
 
 
-async def test_errors_keep_their_text():
+async def test_error_details_preserve_special_characters():
     def check(agent):
         for name in ("zwölf %\n", "ü" * 2000):
             agent.write(name=name, flag=True)
@@ -156,21 +156,21 @@ async def test_errors_keep_their_text():
     await with_agent(check)
 
 
-async def test_a_client_of_http_1_hears_what_the_path_is_for():
-    async with served() as place:
-        line = ["curl", "-sS", "-X", "POST", f"http://{place}/coterie.v1.Data/Get"]
+async def test_http1_request_to_grpc_path_returns_415():
+    async with served() as address:
+        line = ["curl", "-sS", "-X", "POST", f"http://{address}/coterie.v1.Data/Get"]
         done = await trio.run_process(line, capture_stdout=True)
     assert json.loads(done.stdout)["status"] == 415
 
 
-def test_an_agent_without_calls_does_without_protobuf():
+def test_protobuf_is_not_imported_at_startup():
     program = (
         "import sys, coterie.agent.server.application; assert 'google.protobuf' not in sys.modules"
     )
     subprocess.run([sys.executable, "-P", "-c", program], check=True)
 
 
-async def test_without_protobuf_the_extra_is_named(monkeypatch):
+async def test_missing_protobuf_error_names_the_extra(monkeypatch):
     for name in list(sys.modules):
         if name in ("coterie.agent.grpc.dispatch", "coterie.agent.grpc.descriptors"):
             monkeypatch.delitem(sys.modules, name)
@@ -184,30 +184,30 @@ async def test_without_protobuf_the_extra_is_named(monkeypatch):
     await with_agent(check)
 
 
-async def test_over_tls_a_token_allows_what_it_is_for(tmp_path):
-    by = authority(tmp_path)
-    server, file = signed(by, "server"), tmp_path / "tokens"
-    made = {
+async def test_token_scope_and_prefix_are_enforced_over_tls(tmp_path):
+    ca = authority(tmp_path)
+    server, file = signed(ca, "server"), tmp_path / "tokens"
+    issued = {
         "reader": new("read", name="reader"),
         "till": new("write", "shop/", "till"),
     }
-    file.write_text("".join(f"{token.line()}\n" for _, token in made.values()))
+    file.write_text("".join(f"{token.line()}\n" for _, token in issued.values()))
     settings = {"http_cert": server.cert, "http_key": server.key, "http_tokens": file}
 
-    def agent(place, name):
-        secret = grpc.access_token_call_credentials(made[name][0] if name in made else "wrong")
-        tls = grpc.ssl_channel_credentials(by.cert.read_bytes())
-        return Agent(grpc.secure_channel(place, grpc.composite_channel_credentials(tls, secret)))
+    def agent(address, name):
+        secret = grpc.access_token_call_credentials(issued[name][0] if name in issued else "wrong")
+        tls = grpc.ssl_channel_credentials(ca.cert.read_bytes())
+        return Agent(grpc.secure_channel(address, grpc.composite_channel_credentials(tls, secret)))
 
-    def check(place):
-        reader, till, stranger = (agent(place, name) for name in ("reader", "till", "stranger"))
+    def check(address):
+        reader, till, untrusted = (agent(address, name) for name in ("reader", "till", "stranger"))
         try:
             assert till.write(name="shop/sold", counter={"increment": 1}).int_value == 1
             assert till.get("shop/sold").value.int_value == 1
             assert reader.get("shop/sold").value.int_value == 1
             assert reader.members.List(v1.ListMembersRequest(), timeout=SECONDS).members
             till.health.Check(health.HealthCheckRequest(), timeout=SECONDS)
-            with fails(grpc.StatusCode.PERMISSION_DENIED, "'reader' is for read, and this needs"):
+            with fails(grpc.StatusCode.PERMISSION_DENIED, "'reader' has scope read, but write"):
                 reader.write(name="a", flag=True)
             for call in (
                 lambda: till.write(name="bank", flag=True),
@@ -217,19 +217,19 @@ async def test_over_tls_a_token_allows_what_it_is_for(tmp_path):
                 lambda: next(till.messages.Subscribe(v1.SubscribeRequest(), timeout=SECONDS)),
                 lambda: till.members.List(v1.ListMembersRequest(), timeout=SECONDS),
             ):
-                with fails(grpc.StatusCode.PERMISSION_DENIED, "names that begin with 'shop/'"):
+                with fails(grpc.StatusCode.PERMISSION_DENIED, "names starting with 'shop/'"):
                     call()
             with fails(grpc.StatusCode.UNAUTHENTICATED):
-                stranger.get("shop/sold")
+                untrusted.get("shop/sold")
         finally:
-            for each in (reader, till, stranger):
+            for each in (reader, till, untrusted):
                 each.channel.close()
 
-    async with served(**settings) as place:
-        await trio.to_thread.run_sync(check, place)
+    async with served(**settings) as address:
+        await trio.to_thread.run_sync(check, address)
 
 
-async def test_a_unix_socket_needs_no_token(tmp_path):
+async def test_unix_socket_requires_no_token(tmp_path):
     tokens = tmp_path / "tokens"
     tokens.write_text(new("admin")[1].line())
 
@@ -239,19 +239,19 @@ async def test_a_unix_socket_needs_no_token(tmp_path):
     await with_agent(check, http=f"unix:{tmp_path}/coterie.sock", http_tokens=tokens)
 
 
-async def test_reflection_tells_the_calls():
+async def test_reflection_describes_services():
     def check(agent):
         stub = Stub(agent.channel, "grpc.reflection.v1.ServerReflection")
-        asked = [
+        queries = [
             {"list_services": ""},
             {"file_containing_symbol": "coterie.v1.Data.Get"},
             {"file_by_filename": "coterie.proto"},
             {"file_containing_symbol": "bank"},
             {"all_extension_numbers_of_type": "coterie.v1.Value"},
         ]
-        requests = (reflection.ServerReflectionRequest(**each) for each in asked)
-        answers = stub.ServerReflectionInfo(requests, timeout=SECONDS)
-        names, by_symbol, by_name, unknown, extensions = answers
+        requests = (reflection.ServerReflectionRequest(**each) for each in queries)
+        responses = stub.ServerReflectionInfo(requests, timeout=SECONDS)
+        names, by_symbol, by_name, unknown, extensions = responses
         assert {each.name for each in names.list_services_response.service} == set(services())
         assert by_symbol.file_descriptor_response == by_name.file_descriptor_response
         assert unknown.error_response.error_code == grpc.StatusCode.NOT_FOUND.value[0]

@@ -1,4 +1,4 @@
-"""The members of a cluster over gRPC, its broadcasts and queries, and the health of an agent."""
+"""Tests of membership, broadcasts, queries and health checks over gRPC."""
 
 from contextlib import aclosing
 from functools import partial
@@ -7,7 +7,7 @@ import grpc
 import trio
 import trio.testing
 
-from coterie.agent.grpc.health import HealthCalls
+from coterie.agent.grpc.health import HealthHandler
 from coterie.agent.grpc.health import v1 as health
 from coterie.agent.grpc.values import from_message, to_message, v1
 from coterie.agent.http.requests import streams
@@ -16,22 +16,22 @@ from tests.agent.grpc.calling import SECONDS, Agent, fails, with_agent
 from tests.agent.http.served import served
 
 
-async def test_a_member_comes_answers_a_query_and_leaves():
-    async with served() as place:
-        with grpc.insecure_channel(place) as channel:
+async def test_member_joins_answers_query_and_leaves():
+    async with served() as address:
+        with grpc.insecure_channel(address) as channel:
             agent = Agent(channel)
             events = agent.members.Watch(v1.WatchMembersRequest(), timeout=SECONDS)
-            following = partial(trio.to_thread.run_sync, next, events)
-            (first,) = (await following()).snapshot.members
+            next_event = partial(trio.to_thread.run_sync, next, events)
+            (first,) = (await next_event()).snapshot.members
             assert (first.name, first.state) == ("agent", v1.MEMBER_STATE_ALIVE)
             config = Config(name="node", bind="127.0.0.1:0", join=[first.address], tags={"a": "b"})
             async with Node(config) as node:
-                (joined,) = (await following()).changes
+                (joined,) = (await next_event()).changes
                 assert (joined.kind, joined.member.name) == (v1.MEMBER_EVENT_KIND_JOINED, "node")
                 assert joined.member.tags == {"a": "b"}
                 node.answer("load", lambda question: [question.payload, 0.5])
-                await trio.to_thread.run_sync(talk, agent)
-            (left,) = (await following()).changes
+                await trio.to_thread.run_sync(check_messaging, agent)
+            (left,) = (await next_event()).changes
             assert (left.kind, left.member.state) == (
                 v1.MEMBER_EVENT_KIND_LEFT,
                 v1.MEMBER_STATE_LEFT,
@@ -39,8 +39,8 @@ async def test_a_member_comes_answers_a_query_and_leaves():
             events.cancel()
 
 
-def talk(agent):
-    """Broadcasts and queries between both."""
+def check_messaging(agent):
+    """Exercise broadcasts and queries between the agent and the second node."""
     members = agent.members.List(v1.ListMembersRequest(), timeout=SECONDS).members
     assert [member.name for member in members] == ["agent", "node"]
     mine = agent.messages.Subscribe(v1.SubscribeRequest(topic="t"), timeout=SECONDS)
@@ -65,7 +65,7 @@ def talk(agent):
             list(agent.messages.Query(wrong, timeout=SECONDS))
 
 
-async def test_the_health_of_an_agent_and_of_its_services():
+async def test_health_is_reported_for_agent_and_services():
     def check(agent):
         for service in ("", "coterie.v1.Data"):
             request = health.HealthCheckRequest(service=service)
@@ -79,32 +79,33 @@ async def test_the_health_of_an_agent_and_of_its_services():
     await with_agent(check)
 
 
-async def test_an_agent_that_leaves_does_not_serve_and_its_streams_say_so(monkeypatch):
+async def test_health_watch_reports_not_serving_after_leave(monkeypatch):
     async with Node(Config(bind="127.0.0.1:0")) as node:
-        calls = HealthCalls(node)
-        async with aclosing(await calls.watch(health.HealthCheckRequest())) as changes:
+        handler = HealthHandler(node)
+        async with aclosing(await handler.watch(health.HealthCheckRequest())) as changes:
             assert (await anext(changes)).status == 1
             await node.leave()
             assert (await anext(changes)).status == 2
-            monkeypatch.setattr(streams, "KEEP_ALIVE", 0.01)
+            monkeypatch.setattr(streams, "KEEP_ALIVE_SECONDS", 0.01)
             assert (await anext(changes)).status == 2
 
 
-async def test_a_watch_of_the_health_does_not_look_at_each_datagram():
-    class Counted(HealthCalls):
-        looks = 0
+async def test_health_watch_does_not_poll_on_every_datagram():
+    class Counted(HealthHandler):
+        polls = 0
 
         def _health(self, service):
-            self.looks += 1
+            self.polls += 1
             return super()._health(service)
 
     async with Node(Config(bind="127.0.0.1:0")) as node, trio.open_nursery() as nursery:
-        calls = Counted(node)
-        changes = await calls.watch(health.HealthCheckRequest())
+        handler = Counted(node)
+        changes = await handler.watch(health.HealthCheckRequest())
         assert (await anext(changes)).status == 1
         nursery.start_soon(anext, changes)
         for _ in range(200):
-            node._driver.drain()  # as when datagrams have come
+            # Simulate the wakeup that incoming datagrams cause.
+            node._runtime.driver.drain()
             await trio.testing.wait_all_tasks_blocked()
-        assert calls.looks < 20
+        assert handler.polls < 20
         nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""Whether the `.proto` file, which is written by hand, has all operations on the data."""
+"""Checks that the handwritten `.proto` file covers every data operation."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from coterie.agent.grpc.values import v1
 from coterie.agent.http.operations import DELETE, TYPES
 
 PLAIN = {"flag": "enable", "register": "set", "mvregister": "set"}
-"""What the fields of a `Change` stand for that have a plain value."""
+"""The operation performed by each `Change` field that holds a plain value."""
 
 OPERATIONS = [
     pytest.param(name, operation, id=f"{name}-{operation.name}")
@@ -17,8 +17,8 @@ OPERATIONS = [
 
 
 @pytest.mark.parametrize(("name", "operation"), OPERATIONS)
-def test_an_operation_has_a_call(name, operation):
-    """One without says why."""
+def test_every_operation_has_rpc(name, operation):
+    """An operation that has no RPC must declare the reason."""
     calls = services()["coterie.v1.Data"].methods_by_name
     if operation.name == "get":
         found = "Get" in calls and hasattr(v1, f"TYPE_{name.upper()}")
