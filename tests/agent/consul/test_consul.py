@@ -431,8 +431,8 @@ async def test_maintenance_is_a_critical_check():
         ("PUT", "agent/service/register", "{", 400, "invalid JSON"),
         ("PUT", "agent/service/register", "[]", 400, "must be an object"),
         ("PUT", "agent/service/register", "{}", 400, "the name of a service must not be empty"),
-        ("PUT", "agent/service/register", '{"Name":"x","Address":"0.0.0.0"}', 400, "listens"),
-        ("PUT", "agent/service/register", '{"Name":"x","Address":"[::]"}', 400, "listens"),
+        ("PUT", "agent/service/register", '{"Name":"x","Address":"0.0.0.0"}', 400, "wildcard"),
+        ("PUT", "agent/service/register", '{"Name":"x","Address":"[::]"}', 400, "wildcard"),
         (
             "PUT",
             "agent/service/register",

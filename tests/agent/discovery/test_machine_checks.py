@@ -123,7 +123,7 @@ async def test_host_check_count_is_limited(monkeypatch):
         ({"checks": {"disk": "df"}}, "disk: a check must be a table"),
         ({"checks": {"": {"ttl": "1m"}}}, "empty"),
         ({"checks": {f"{n}": {"ttl": "1m"} for n in range(definitions.MAX_CHECKS + 1)}}, "more"),
-        ({"checks": {"a": DISK}, "services": {"web": {"check": {**DISK, "id": "a"}}}}, "of 'web'"),
+        ({"checks": {"a": DISK}, "services": {"web": {"check": {**DISK, "id": "a"}}}}, "to 'web'"),
     ],
 )
 def test_invalid_check_settings_are_rejected(settings, why):
