@@ -112,7 +112,7 @@ WORDS = {
 
 
 def sentence(trouble: Trouble, rest: str = "") -> LogMessage:
-    """Return the log message for a warning. Some messages end with `rest`, the result of `port_hint`."""
+    """Return the log message for a warning. Some messages end with `rest`; see `port_hint`."""
     event, template = WORDS[trouble.kind]
     fields: dict[str, object] = {}
     if "{member}" in template:

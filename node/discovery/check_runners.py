@@ -26,7 +26,8 @@ from coterie.node.redaction import SECRET_NAME, redact
 from coterie.node.service_definitions import Check
 
 if TYPE_CHECKING:
-    import h11  # only a check by HTTP needs it
+    # Only HTTP checks need h11, so they import it on first use.
+    import h11
 
 MAX_RESPONSE_BYTES = 4096
 """Maximum number of bytes that are read from a response, as in Consul."""

@@ -144,7 +144,7 @@ async def test_flood_delays_timers_but_does_not_starve_them() -> None:
 
 
 async def test_stalled_drain_is_repeated() -> None:
-    """The process may be paused in the middle of a drain, while more datagrams arrive."""
+    """Simulate a pause in the middle of a drain, during which more datagrams could arrive."""
     naps = [0.03, 0.03, 0.0, 0.03]
 
     class Interrupted:

@@ -179,7 +179,7 @@ def test_interrupt_in_any_function_causes_a_graceful_leave(tmp_path, every):
 @locations
 @pytest.mark.timeout(300)
 def test_error_at_any_line_of_startup_or_saving_causes_a_graceful_leave(tmp_path, every):
-    """A `MemoryError`, for example, can be raised at any line."""
+    """Simulate an error such as `MemoryError`, which any line can raise."""
     assert int(run(fail_everywhere, tmp_path, every)) > 50
 
 

@@ -259,7 +259,7 @@ async def test_signal_handler_can_interrupt_opening_a_value_under_trio():
 
 @pytest.mark.parametrize("every", [97, 331])
 async def test_signal_handler_can_call_a_trio_node_at_any_line(every):
-    """This includes the lines of the node's own background work."""
+    """Interrupt the node's own background work as well as the application's calls."""
     async with Node(config("a")) as node, Node(config("b", join=[str(node.address)])) as other:
         workload = HandlerWorkload(node)
         with Handler(workload, every) as handler:
@@ -292,9 +292,7 @@ def test_non_deferrable_call_is_rejected_in_a_critical_section():
 
 
 def test_write_nested_in_a_read_wakes_the_node():
-    """The node's thread is asleep with no timer due soon, so only an explicit wakeup delivers
-    it.
-    """
+    """Write while the node's thread is asleep, so that only an explicit wakeup can deliver it."""
     with BlockingNode(config("a")) as node:
         node.set("s").add("x")
         watch = node.watch("visits", timeout=20)
@@ -305,7 +303,7 @@ def test_write_nested_in_a_read_wakes_the_node():
 
 
 def test_logging_does_not_deadlock_with_a_handler_that_reads_the_node():
-    """An application's log handler reads the node while it holds its own lock."""
+    """Read the node from a log handler, which holds its own lock at the time."""
     with BlockingNode(config("a")) as node:
         formatting, registered = threading.Event(), threading.Event()
 

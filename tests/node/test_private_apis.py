@@ -22,7 +22,7 @@ def test_is_owned_is_true_only_in_the_thread_that_holds_the_lock():
 
 @pytest.mark.parametrize("collection_type", [WeakSet, WeakValueDictionary])
 def test_weak_collection_callback_is_protected_from_ctrl_c(collection_type):
-    """The callback runs test code when it removes the dead entry, and that code checks."""
+    """Check the protection from test code that the callback runs when it removes the entry."""
     protected = []
 
     class Item:

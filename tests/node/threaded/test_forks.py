@@ -184,7 +184,7 @@ def test_siblings_file_is_closed_on_garbage_collection():
 
 
 def test_fork_while_other_threads_write_does_not_deadlock():
-    """The child inherits the locks that the writer threads held, but not the threads."""
+    """Fork while writers hold locks. The child inherits the locks, but not the threads."""
     with BlockingNode(config("web")) as node:
         stop = threading.Event()
 
