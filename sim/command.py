@@ -1,4 +1,4 @@
-"""`coterie sim VERB`: whole clusters in virtual time, from one integer."""
+"""The `coterie sim` command, which runs deterministic cluster simulations."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from typing import Any
 from coterie.sim.cli import diff, replay, report, run, shrink, sweep
 from coterie.sim.errors import SimError
 
-VERBS = (run, sweep, replay, shrink, diff, report)
-"""The modules of the verbs, in the order of the help."""
+SUBCOMMANDS = (run, sweep, replay, shrink, diff, report)
+"""The subcommand modules, in the order shown by `--help`."""
 
 
 def add(subparsers: Any) -> None:
-    """Add the verb to the command; the entry-point group `coterie.verbs` leads here."""
-    sim = subparsers.add_parser("sim", help="whole clusters in virtual time, from one integer")
-    verbs = sim.add_subparsers(metavar="VERB", required=True)
-    for verb in VERBS:
-        verb.add(verbs)
-    for name, parser in verbs.choices.items():
-        parser.set_defaults(run=partial(run_verb, name, parser.get_default("run")))
+    """Register the `sim` subcommand. Called through the `coterie.subcommands` entry-point group."""
+    sim = subparsers.add_parser("sim", help="simulate a cluster deterministically from a seed")
+    subcommands = sim.add_subparsers(metavar="VERB", required=True)
+    for module in SUBCOMMANDS:
+        module.add(subcommands)
+    for name, parser in subcommands.choices.items():
+        parser.set_defaults(run=partial(run_subcommand, name, parser.get_default("run")))
 
 
-def run_verb(
-    name: str, run_it: Callable[[argparse.Namespace], int], args: argparse.Namespace
+def run_subcommand(
+    name: str, handler: Callable[[argparse.Namespace], int], args: argparse.Namespace
 ) -> int:
-    """Run a verb, and return its exit code: 2 when its arguments ask for something impossible."""
+    """Run a subcommand and return its exit code, which is 2 for invalid arguments."""
     try:
-        return run_it(args)
+        return handler(args)
     except SimError as error:
         print(f"coterie: {error}; try: coterie sim {name} --help", file=sys.stderr)
         return 2

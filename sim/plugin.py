@@ -1,3 +1,3 @@
-"""The pytest plugin by its place among the packages: `pytest -p coterie.sim.plugin`."""
+"""Alias for the pytest plugin, so that `pytest -p coterie.sim.plugin` works."""
 
 from coterie_pytest import *  # type: ignore[import-untyped]  # noqa: F403

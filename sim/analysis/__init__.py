@@ -1,1 +1,1 @@
-"""Reads the trace of a run: timelines, differences between two traces, and the report page."""
+"""Trace analysis: timelines, trace diffs, determinism checks and the HTML report."""

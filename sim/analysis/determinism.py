@@ -1,10 +1,13 @@
-"""Checks determinism: the same plans must have the same trace hashes in four different processes.
+"""Checks that plans produce the same trace hashes in four differently configured processes.
 
-Repeating a run in one process proves little: the order of a set of texts depends on the hash seed
-of the process, the order of objects by `id` on the heap, and the time of a garbage collection on
-earlier allocations. So four new processes play all plans: one with hash seed 0; one with a random
-hash seed; one that also has another heap and other settings of the garbage collector; and one like
-that under `-O`, without assertions.
+Repeating a run within one process proves little. The iteration order of a set of strings depends on
+the process's hash seed, ordering by `id` depends on the heap layout, and the timing of garbage
+collection depends on earlier allocations. Every plan therefore runs in four fresh processes:
+
+1. with hash seed 0;
+2. with a random hash seed;
+3. with a random hash seed, a perturbed heap and different garbage collector settings;
+4. like the third, but under `-O`, which disables assertions.
 """
 
 from __future__ import annotations
@@ -22,9 +25,9 @@ from coterie.sim.canaries import planted
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.runner import play
 
-PROCESSES_AT_ONCE = 2
-PROCESS_SECONDS_MAX = 300.0
-"""Limit on the real seconds of a process for all plans: nondeterminism can make a run endless."""
+MAX_CONCURRENT_PROCESSES = 2
+PROCESS_TIMEOUT_SECONDS = 300.0
+"""Real time allowed for a process to run all plans. Nondeterminism can make a run endless."""
 
 
 class Variant(NamedTuple):
@@ -33,7 +36,7 @@ class Variant(NamedTuple):
     name: str
     hash_seed: str
     perturbed: int = 0
-    """The seed for `perturb`; 0: the heap is left alone."""
+    """The seed passed to `perturb`, or 0 to leave the heap unchanged."""
     flags: tuple[str, ...] = ()
 
 
@@ -43,11 +46,11 @@ VARIANTS = (
     Variant("with another heap", "random", perturbed=1),
     Variant("with another heap, under -O", "random", perturbed=2, flags=("-O",)),
 )
-"""The processes; the others are compared with the first."""
+"""The process configurations. The first is the reference for the comparison."""
 
 
 class Difference(NamedTuple):
-    """A plan, by its index, whose trace hash was different in one process."""
+    """A trace hash mismatch in one process. `plan` is the index of the plan."""
 
     plan: int
     variant: str
@@ -56,35 +59,37 @@ class Difference(NamedTuple):
 
 
 def differences(plans: Sequence[Plan], canary: str = "") -> list[Difference]:
-    """Play the plans in all processes, with a canary planted if one is named, and compare."""
-    question = json.dumps([plan.to_data() for plan in plans])
-    answers: list[list[str]] = []
-    for first in range(0, len(VARIANTS), PROCESSES_AT_ONCE):
+    """Run `plans` in every variant, with `canary` planted if given, and return the mismatches."""
+    request = json.dumps([plan.to_data() for plan in plans])
+    results: list[list[str]] = []
+    for first in range(0, len(VARIANTS), MAX_CONCURRENT_PROCESSES):
         with ExitStack() as stack:
             started = []
-            for variant in VARIANTS[first : first + PROCESSES_AT_ONCE]:
-                process = stack.enter_context(_started(variant, canary))
-                stack.callback(process.kill)  # no effect once the process has ended
+            for variant in VARIANTS[first : first + MAX_CONCURRENT_PROCESSES]:
+                process = stack.enter_context(_spawn(variant, canary))
+                # Killing a process that has already exited has no effect.
+                stack.callback(process.kill)
                 started.append(process)
                 assert process.stdin is not None
-                with suppress(BrokenPipeError), process.stdin as pipe:  # `_answer` reports it
-                    pipe.write(question)
+                # `_read_hashes` reports a process that exited early.
+                with suppress(BrokenPipeError), process.stdin as pipe:
+                    pipe.write(request)
                 process.stdin = None
-            answers += [_answer(process, len(plans)) for process in started]
-    expected = answers[0]
+            results += [_read_hashes(process, len(plans)) for process in started]
+    expected = results[0]
     return [
-        Difference(place, variant.name, expected[place], found)
-        for variant, hashes in zip(VARIANTS[1:], answers[1:], strict=True)
-        for place, found in enumerate(hashes)
-        if found != expected[place]
+        Difference(index, variant.name, expected[index], found)
+        for variant, hashes in zip(VARIANTS[1:], results[1:], strict=True)
+        for index, found in enumerate(hashes)
+        if found != expected[index]
     ]
 
 
 def perturb(kind: int) -> object:
-    """Change the heap and the garbage collector's settings of this process. Keep the result alive.
+    """Perturb the heap layout and garbage collector settings. The caller must keep the result.
 
-    The new process gets the source text of this function, and runs it before it imports coterie. So
-    the function must not use anything from this module.
+    The child process receives the source of this function and runs it before importing coterie, so
+    the function must not refer to anything else in this module.
     """
     import gc
     from importlib import import_module
@@ -96,21 +101,22 @@ def perturb(kind: int) -> object:
         import_module(name)
     padding = [bytearray(random.randrange(16, 900)) for _ in range(20_000)]
     objects = [(float(number), [number]) for number in range(20_000)]
-    for holed in (padding, objects):  # later objects are allocated in the holes
-        del holed[:: random.randrange(2, 5)]
+    # Free some entries so that later allocations fill the gaps.
+    for objects_list in (padding, objects):
+        del objects_list[:: random.randrange(2, 5)]
     gc.set_threshold(*random.choice([(50, 3, 3), (97, 5, 2), (1_500, 2, 20)]))
     gc.freeze()
     return padding, objects
 
 
 def main(canary: str) -> None:
-    """The program of each process: play the plans from standard input, and print their hashes."""
+    """Run the plans from standard input and print their hashes (child process entry point)."""
     with planted(canary):
         for data in json.load(sys.stdin):
             print(play(Plan.from_data(data)).trace_hash)
 
 
-def _started(variant: Variant, canary: str) -> subprocess.Popen[str]:
+def _spawn(variant: Variant, canary: str) -> subprocess.Popen[str]:
     perturbing = f"kept = perturb({variant.perturbed})\n" if variant.perturbed else ""
     play_all = f"from coterie.sim.analysis.determinism import main\nmain({canary!r})\n"
     code = f"{getsource(perturb)}\n{perturbing}{play_all}"
@@ -123,9 +129,11 @@ def _started(variant: Variant, canary: str) -> subprocess.Popen[str]:
     )
 
 
-def _answer(process: subprocess.Popen[str], plans: int) -> list[str]:
-    """Read the hashes that a process printed; `RuntimeError` unless there is one for each plan."""
-    hashes = process.communicate(timeout=PROCESS_SECONDS_MAX)[0].split()
+def _read_hashes(process: subprocess.Popen[str], plans: int) -> list[str]:
+    """Return the hashes printed by `process`. Raise `RuntimeError` unless every plan has one."""
+    hashes = process.communicate(timeout=PROCESS_TIMEOUT_SECONDS)[0].split()
     if process.returncode or len(hashes) != plans:
-        raise RuntimeError(f"a process played {len(hashes)} of {plans} plans: see above")
+        raise RuntimeError(
+            f"a child process ran {len(hashes)} of {plans} plans; see its output above"
+        )
     return hashes

@@ -1,9 +1,10 @@
-"""Shows a run as one HTML page: nodes as lanes, datagrams as slanted lines, with their causes.
+"""Renders a run as a self-contained HTML page with a space-time diagram.
 
-The page contains the whole log of a run in columns. This module computes the data: the messages in
-each datagram, the members and the data that each node knew, and the times when a node was down or
-the network was cut. The script in `report.html` does what depends on the viewer: zoom, filters, and
-the causes of an event. The page loads nothing from any network, and works as a local file.
+Nodes appear as lanes and datagrams as slanted lines. The page embeds the run's log in columnar
+form. This module computes the data: the messages in each datagram, each node's view of membership
+and data, and the intervals in which a node was down or the network was partitioned. The script in
+`report.html` handles interaction: zooming, filtering and following the causes of an event. The page
+makes no network requests and works as a local file.
 """
 
 from __future__ import annotations
@@ -31,25 +32,25 @@ from coterie.sim.plans.runner import Outcome, play
 from coterie.sim.plans.workload import Workload
 from coterie.sim.simulation import Simulation
 
-ROWS_MAX = 400_000
-"""Limit on the events in a page: some ten megabytes. Of a longer run it shows the end, where the
-violation is.
+MAX_REPORT_EVENTS = 400_000
+"""Maximum number of events in a page (about 10 MB). For a longer run the page shows the end, where
+the violation is.
 """
 
-SAMPLE_SECONDS = 0.25
-"""Virtual seconds between two samples of the digests; more in a long run, see `SAMPLES_MAX`."""
+MIN_SAMPLE_INTERVAL_SECONDS = 0.25
+"""Minimum virtual time between digest samples. `MAX_DIGEST_SAMPLES` increases it for long runs."""
 
-SAMPLES_MAX = 4000
-"""Limit on the samples of the digests in a page."""
+MAX_DIGEST_SAMPLES = 4000
+"""Maximum number of digest samples in a page."""
 
-WORDS_MAX = 160
-"""Limit on the length of the text for one event; the rest is cut off."""
+MAX_DESCRIPTION_CHARS = 160
+"""Maximum length of an event description. Longer text is truncated."""
 
 MICROSECOND = SECOND // 1_000_000
 
 ARRIVALS = {Kind.DELIVER, Kind.REFUSE, Kind.VANISH}
 DATAGRAMS = {*ARRIVALS, Kind.LOSE}
-ENDINGS = {
+DOWN_REASONS = {
     Kind.CRASH: "crashed",
     Kind.POWER_LOSS: "without power",
     Kind.LEFT: "left",
@@ -59,54 +60,58 @@ ENDINGS = {
 
 MESSAGES = tuple(message.__name__ for message, _ in wire.KINDS.values())
 UNREADABLE = len(MESSAGES)
-"""The kind of a datagram that cannot be decrypted."""
+"""The message kind assigned to a datagram that cannot be decrypted."""
 
 STATES = ("alive", "suspect", "failed", "left")
 
 Change = list[Any]
-"""[microsecond, the new values, …]."""
+"""A time in microseconds, followed by the values that apply from that time."""
 
 
-class Looks:
-    """Samples the digests of the nodes during the run, which does not change its trace."""
+class DigestSampler:
+    """Samples the nodes' digests during a run without affecting the trace."""
 
     def __init__(self, plan: Plan) -> None:
-        self._pause = max(SAMPLE_SECONDS, (plan.seconds + plan.settle) / SAMPLES_MAX)
+        self._interval = max(
+            MIN_SAMPLE_INTERVAL_SECONDS, (plan.seconds + plan.settle) / MAX_DIGEST_SAMPLES
+        )
         self.digests: list[list[Change]] = [[] for _ in range(plan.nodes)]
 
     def begin(self, sim: Simulation) -> None:
         """Take a sample, and schedule the next one."""
         for changes, handle in zip(self.digests, sim.nodes, strict=True):
-            note(changes, round(sim.now * 1e6), handle.digest()[:8] if handle.running else "")
-        sim.at(sim.now + self._pause, self.begin)
+            append_change(
+                changes, round(sim.now * 1e6), handle.digest()[:8] if handle.running else ""
+            )
+        sim.at(sim.now + self._interval, self.begin)
 
 
-def note(changes: list[Change], at: int, *now: Any) -> None:
-    """Add the values from `at` on, unless they are the same as before."""
+def append_change(changes: list[Change], at: int, *now: Any) -> None:
+    """Append the values `now` at time `at`, unless they equal the previous values."""
     if not changes or changes[-1][1:] != [*now]:
         changes.append([at, *now])
 
 
 def report(plan: Plan, command: str, *, workload: bool = False) -> tuple[Outcome, str]:
-    """Play a plan, and return its outcome and its page."""
-    looks = Looks(plan)
+    """Run `plan` and return its outcome and the HTML page."""
+    sampler = DigestSampler(plan)
 
     def begin(sim: Simulation) -> None:
         sim.replay = command
-        looks.begin(sim)
+        sampler.begin(sim)
         if workload:
             Workload(sim)
 
     outcome = play(plan, keep=True, begin=begin)
-    data = head(outcome, command) | {"digests": looks.digests}
+    data = run_metadata(outcome, command) | {"digests": sampler.digests}
     return outcome, page(
-        data | picture(outcome.simulation.log, outcome.simulation.wiretap, plan, data["end"])
+        data | diagram_data(outcome.simulation.log, outcome.simulation.wiretap, plan, data["end"])
     )
 
 
-def picture(log: Sequence[Record], wiretap: Wiretap, plan: Plan, end: int) -> dict[str, Any]:
-    """The data of the drawing, from the log of a run that ends at the microsecond `end`."""
-    opened = [said_in(record, wiretap) for record in log]
+def diagram_data(log: Sequence[Record], wiretap: Wiretap, plan: Plan, end: int) -> dict[str, Any]:
+    """Return the diagram data for a run that ends at `end` microseconds."""
+    opened = [decrypt_record(record, wiretap) for record in log]
     return {
         "rows": rows(log, opened),
         "states": states(log, plan.nodes),
@@ -117,7 +122,7 @@ def picture(log: Sequence[Record], wiretap: Wiretap, plan: Plan, end: int) -> di
 
 
 def page(data: Mapping[str, Any]) -> str:
-    """Put the data into the template."""
+    """Return the HTML template with `data` embedded."""
     template = files("coterie.sim.analysis").joinpath("report.html").read_text("utf-8")
     # Within a script element, "</" could end it, and "<!--" would hide the rest of the page.
     text = json.dumps(data, separators=(",", ":"), ensure_ascii=False).replace("<", "\\u003c")
@@ -125,8 +130,8 @@ def page(data: Mapping[str, Any]) -> str:
     return before + text + after
 
 
-def head(outcome: Outcome, command: str) -> dict[str, Any]:
-    """The data that identifies the run, and its violations."""
+def run_metadata(outcome: Outcome, command: str) -> dict[str, Any]:
+    """Return the run's metadata and violations."""
     sim, plan = outcome.simulation, outcome.plan
     return {
         "command": command,
@@ -154,8 +159,8 @@ Opened = list[Message] | None
 """The messages in a datagram; None if it cannot be decrypted, empty for any other event."""
 
 
-def said_in(record: Record, wiretap: Wiretap) -> Opened:
-    """The messages of one event."""
+def decrypt_record(record: Record, wiretap: Wiretap) -> Opened:
+    """Decrypt and return the messages in `record`."""
     if record.kind not in DATAGRAMS:
         return []
     try:
@@ -164,30 +169,33 @@ def said_in(record: Record, wiretap: Wiretap) -> Opened:
         return None
 
 
-class Words:
-    """The texts about events, each stored once; an event has the index of its text."""
+class DescriptionTable:
+    """A table of interned event descriptions, which events refer to by index."""
 
     def __init__(self) -> None:
         self.all: list[tuple[str, list[int]]] = []
-        self._places: dict[tuple[str, tuple[int, ...]], int] = {}
+        self._indexes: dict[tuple[str, tuple[int, ...]], int] = {}
 
-    def place(self, text: str, messages: tuple[int, ...] = ()) -> int:
-        """The index of a text with these kinds of messages; adds it when it is new."""
-        if len(text) > WORDS_MAX:
-            text = text[: WORDS_MAX - 1] + "…"
-        place = self._places.setdefault((text, messages), len(self.all))
+    def intern(self, text: str, messages: tuple[int, ...] = ()) -> int:
+        """Return the index of `text` with the message kinds `messages`, adding it if new."""
+        if len(text) > MAX_DESCRIPTION_CHARS:
+            text = text[: MAX_DESCRIPTION_CHARS - 1] + "…"
+        place = self._indexes.setdefault((text, messages), len(self.all))
         if place == len(self.all):
             self.all.append((text, list(messages)))
         return place
 
 
 def rows(log: Sequence[Record], opened: Sequence[Opened]) -> dict[str, Any]:
-    """The columns: times as differences in microseconds, causes as distances (0 for none)."""
-    first = max(0, len(log) - ROWS_MAX)
+    """Return the log in columnar form.
+
+    Times are delta-encoded in microseconds. A cause is the number of rows back, or 0 for no cause.
+    """
+    first = max(0, len(log) - MAX_REPORT_EVENTS)
     shown = log[first:]
-    words, seen = Words(), set[bytes]()
+    words, seen = DescriptionTable(), set[bytes]()
     what = [
-        words.place(*said(record, messages, seen))
+        words.intern(*describe_event(record, messages, seen))
         for record, messages in zip(shown, opened[first:], strict=True)
     ]
     times = [record.at // MICROSECOND for record in shown]
@@ -207,70 +215,74 @@ def rows(log: Sequence[Record], opened: Sequence[Opened]) -> dict[str, Any]:
     }
 
 
-def said(record: Record, messages: Opened, seen: set[bytes]) -> tuple[str, tuple[int, ...]]:
-    """An event in words, and the kinds of messages in it; `seen`: the datagrams that arrived so
-    far, to mark duplicates.
+def describe_event(
+    record: Record, messages: Opened, seen: set[bytes]
+) -> tuple[str, tuple[int, ...]]:
+    """Return a description of `record` and the kinds of messages in it.
+
+    `seen` accumulates the datagrams that have arrived, so that duplicates can be marked.
     """
     if record.kind is Kind.MEMBER:
         event, name, _, incarnation = record.payload.decode().split()
         return f"{event.removeprefix('Member').lower()} {name}, incarnation {incarnation}", ()
     if record.kind not in DATAGRAMS:
-        return fault_words(record), ()
-    again = ""
+        return describe_fault(record), ()
+    prefix = ""
     if record.kind is not Kind.LOSE:
-        again = "again: " if record.payload in seen else ""
+        prefix = "duplicate: " if record.payload in seen else ""
         seen.add(record.payload)
     if messages is None:
-        return f"{again}cannot be decrypted", (UNREADABLE,)
+        return f"{prefix}cannot be decrypted", (UNREADABLE,)
     kinds = dict.fromkeys(MESSAGES.index(type(message).__name__) for message in messages)
-    return again + "; ".join(map(described, messages)), tuple(kinds)
+    return prefix + "; ".join(map(describe_message, messages)), tuple(kinds)
 
 
-def fault_words(record: Record) -> str:
-    """A fault of a node or the network in words; "" where the name of the kind is enough."""
+def describe_fault(record: Record) -> str:
+    """Describe a node or network fault. Return "" if the name of its kind is sufficient."""
     payload = record.payload.decode(errors="replace")
     match record.kind:
         case Kind.PERSIST | Kind.ROT | Kind.RESTORE | Kind.REBIND:
-            return ""  # the payload is binary data
+            # The payload is binary data.
+            return ""
         case Kind.BOUNCE:
             return f"n{record.peer} has no process"
         case Kind.SKEW:
             return f"wall clock {int(payload) / SECOND:+g} s"
         case Kind.DRIFT:
-            return f"clocks drift {int(payload) / 1000:+g} µs a second"
+            return f"clocks drift {int(payload) / 1000:+g} µs per second"
         case Kind.JUMP:
             by, both = payload.split()
             return (
                 f"{'both clocks jump' if int(both) else 'wall clock jumps'} {int(by) / SECOND:+g} s"
             )
         case Kind.SLOW:
-            return f"slow: {int(payload.split()[0]) / SECOND:g} s an event"
+            return f"slow: {int(payload.split()[0]) / SECOND:g} s per event"
         case Kind.DISK:
-            return f"disk: {unusual(Health(), payload)}"
+            return f"disk: {describe_overrides(Health(), payload)}"
         case Kind.LINK:
-            return f"link: {unusual(Faults(), payload)}"
+            return f"link: {describe_overrides(Faults(), payload)}"
         case Kind.PARTITION:
             groups, one_way = literal_eval(payload)
-            told = " | ".join(" ".join(f"n{node}" for node in group) for group in groups)
-            return f"partition {told} | the others{', one way' if one_way else ''}"
+            entries = " | ".join(" ".join(f"n{node}" for node in group) for group in groups)
+            return f"partition {entries} | the others{', one way' if one_way else ''}"
         case Kind.CUT:
             name, _, flap, *_ = literal_eval(payload)
-            return f"cut {name}{', in turns' if flap else ''}"
+            return f"cut {name}{', flapping' if flap else ''}"
         case _:
             return payload
 
 
-def unusual(usual: Health | Faults, payload: str) -> str:
-    """The values in a record that differ from the defaults."""
-    now = zip(fields(usual), literal_eval(payload), strict=True)
-    changed = [f"{each.name} {value}" for each, value in now if value != getattr(usual, each.name)]
-    return ", ".join(changed) or "as usual"
+def describe_overrides(defaults: Health | Faults, payload: str) -> str:
+    """Describe the values in `payload` that differ from the defaults."""
+    now = zip(fields(defaults), literal_eval(payload), strict=True)
+    changed = [
+        f"{each.name} {value}" for each, value in now if value != getattr(defaults, each.name)
+    ]
+    return ", ".join(changed) or "defaults"
 
 
-def described(message: Message) -> str:
-    """One message in a few words, without details that make it unique: the page stores equal texts
-    once.
-    """
+def describe_message(message: Message) -> str:
+    """Summarize `message`, omitting unique details so that equal summaries can be interned."""
     words = type(message).__name__.lower()
     if isinstance(message, wire.Claims):
         words = ", ".join(
@@ -278,7 +290,7 @@ def described(message: Message) -> str:
             for claim in message.claims
         )
     elif isinstance(message, wire.Probe | wire.ProbeRequest):
-        words = f"{'probe' if isinstance(message, wire.Probe) else 'please probe'} {message.target}"
+        words = f"{'probe' if isinstance(message, wire.Probe) else 'ping-req'} {message.target}"
     elif isinstance(message, wire.Join):
         words = f"join of {message.claim.name}"
     elif isinstance(message, wire.Table):
@@ -291,23 +303,23 @@ def described(message: Message) -> str:
     elif isinstance(message, wire.Compare):
         words = f"compare {len(message.hashes) // wire.HASH_BYTES} ranges of keys"
     elif isinstance(message, wire.Compared):
-        words = f"ranges that are the same in comparison {message.session}"
+        words = f"matching ranges in range sync {message.session}"
     elif isinstance(message, wire.Fetch):
         words = f"fetch {len(message.counts)} ranges of keys"
     elif isinstance(message, wire.Section):
-        words = f"keys for comparison {message.session}{', the last' if message.end else ''}"
+        words = f"keys for range sync {message.session}{', the last' if message.end else ''}"
     elif isinstance(message, wire.Piece):
-        words = f"piece {message.place + 1} of {message.total}"
+        words = f"chunk {message.place + 1} of {message.total}"
     elif isinstance(message, wire.Want):
-        words = f"want {len(message.places)} pieces"
+        words = f"request {len(message.places)} chunks"
     return words
 
 
-# Conditions that last for a while.
+# State over time.
 
 
 def states(log: Sequence[Record], nodes: int) -> list[list[Change]]:
-    """For each node: how many members it lists as alive, suspect, failed and left, with itself."""
+    """Return each node's counts of alive, suspect, failed and left members, itself included."""
     views: list[dict[str, str]] = [{} for _ in range(nodes)]
     changes: list[list[Change]] = [[] for _ in range(nodes)]
     for record in log:
@@ -316,34 +328,34 @@ def states(log: Sequence[Record], nodes: int) -> list[list[Change]]:
         elif record.kind is Kind.MEMBER:
             _, name, state, _ = record.payload.decode().split()
             views[record.node][name] = state
-        elif record.kind in ENDINGS:
+        elif record.kind in DOWN_REASONS:
             views[record.node] = {}
         else:
             continue
         seen = [*views[record.node].values()]
-        note(changes[record.node], record.at // MICROSECOND, *map(seen.count, STATES))
+        append_change(changes[record.node], record.at // MICROSECOND, *map(seen.count, STATES))
     return changes
 
 
 def contexts(log: Sequence[Record], opened: Sequence[Opened], nodes: int) -> list[list[Change]]:
-    """For each node: the hash of its causal context, as its probes and acks carried it."""
-    told: list[list[tuple[int, str]]] = [[] for _ in range(nodes)]
+    """Return each node's causal context hash over time, as sent in its probes and acks."""
+    entries: list[list[tuple[int, str]]] = [[] for _ in range(nodes)]
     for record, messages in zip(log, opened, strict=True):
         lost = record.kind is Kind.LOSE
         sender = record.node if lost else record.peer
         sent = record.at if lost or record.cause < 0 else log[record.cause].at
         for message in messages or ():
             if isinstance(message, wire.Probe | wire.Ack):
-                told[sender].append((sent // MICROSECOND, message.data.hex()))
+                entries[sender].append((sent // MICROSECOND, message.data.hex()))
     changes: list[list[Change]] = [[] for _ in range(nodes)]
-    for node, each in enumerate(told):
+    for node, each in enumerate(entries):
         for at, data in sorted(each, key=lambda one: one[0]):
-            note(changes[node], at, data[:8])
+            append_change(changes[node], at, data[:8])
     return changes
 
 
 def bands(log: Sequence[Record], nodes: int, end: int) -> Iterator[Change]:
-    """The cuts of the network: [from, to, the side of each node (-1: not affected), in words]."""
+    """Yield each partition as [start, end, side of each node (-1 if unaffected), description]."""
     since: dict[str, Record] = {}
     for record in (*log, Record(end * MICROSECOND, Kind.HEAL, -1, -1, b"", -1)):
         ended: list[Record] = []
@@ -356,23 +368,23 @@ def bands(log: Sequence[Record], nodes: int, end: int) -> Iterator[Change]:
                 since[name] = record
         for began in ended:
             times = [began.at // MICROSECOND, record.at // MICROSECOND]
-            yield [*times, sides(began, nodes), fault_words(began)]
+            yield [*times, sides(began, nodes), describe_fault(began)]
 
 
 def cut_name(record: Record) -> str:
-    """The name under which a cut begins or ends."""
+    """Return the name of the cut that `record` starts or ends."""
     if record.kind is Kind.CUT:
         return str(literal_eval(record.payload.decode())[0])
     return record.payload.decode() if record.kind is Kind.MEND else PARTITION
 
 
 def sides(record: Record, nodes: int) -> list[int]:
-    """For each node its side of a cut: nodes on the same side reach each other, both ways."""
-    told = literal_eval(record.payload.decode())
+    """Return each node's side of a cut. Nodes on a side can reach each other in both directions."""
+    entries = literal_eval(record.payload.decode())
     if record.kind is Kind.PARTITION:
-        places = {node: side for side, group in enumerate(told[0]) for node in group}
-        return [places.get(node, len(told[0])) for node in range(nodes)]
-    cut = {(source, target) for source, targets in told[1] for target in targets}
+        places = {node: side for side, group in enumerate(entries[0]) for node in group}
+        return [places.get(node, len(entries[0])) for node in range(nodes)]
+    cut = {(source, target) for source, targets in entries[1] for target in targets}
     touched = sorted({node for way in cut for node in way})
     found: list[list[int]] = []
     for node in touched:
@@ -387,12 +399,12 @@ def sides(record: Record, nodes: int) -> list[int]:
 
 
 def gaps(log: Sequence[Record], nodes: int, end: int) -> Iterator[Change]:
-    """The times when a node was down or paused: [from, to, node, the reason]."""
+    """Yield each interval in which a node was down or paused as [start, end, node, reason]."""
     close = [Record(end * MICROSECOND, Kind.START, node, -1, b"", -1) for node in range(nodes)]
     since: dict[int, tuple[int, str]] = {}
     for record in (*log, *close):
         at, node = record.at // MICROSECOND, record.node
-        way = ENDINGS.get(record.kind) or ("paused" if record.kind is Kind.PAUSE else None)
+        way = DOWN_REASONS.get(record.kind) or ("paused" if record.kind is Kind.PAUSE else None)
         if node in since and (way or record.kind in {Kind.START, Kind.RESUME}):
             began, before = since.pop(node)
             yield [began, at, node, before]

@@ -1,8 +1,8 @@
-"""The timeline of a failure: the last events of the members concerned, in sentences.
+"""Formats invariant violations and the events that led up to them.
 
-A failure is one line: the invariant in words, the time, the node, and the command that replays it.
-The timeline under it is made from the log of the run. Datagrams are opened with the key of the run,
-and described by their messages.
+A violation is reported on one line with the invariant, the time, the node and the replay command.
+The timeline below it comes from the run's log. Datagrams are decrypted with the run's key and
+described by the messages they contain.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import InvariantViolation
 
 LINES = 20
-"""Events in a timeline, unless another number is asked for: about a screen."""
+"""Default number of events in a timeline, about one screen."""
 
-DULL = frozenset({Kind.WAKE, Kind.PERSIST})
-"""Kinds that timelines leave out: the effects of a timer appear as datagrams and events."""
+HIDDEN_KINDS = frozenset({Kind.WAKE, Kind.PERSIST})
+"""Event kinds omitted from timelines. A timer's effects appear as datagrams and events."""
 
-ARRIVES = {
+ARRIVAL_OUTCOMES = {
     Kind.DELIVER: "",
     Kind.REFUSE: "refused, no process there",
     Kind.VANISH: "vanished at the host",
 }
-"""What happens to a datagram at its host."""
+"""Description of each possible outcome of a datagram at its destination host."""
 
 
 def failure(violation: InvariantViolation, replay: str) -> str:
-    """One line: the invariant, where and when it broke, the details, and how to replay it."""
+    """Format `violation` and the `replay` command on one line."""
     return (
         f"{violation.invariant} is broken at {violation.node}, {violation.time:.3f} s: "
         f"{violation.words}; seen: {violation.detail}; replay: {replay}"
@@ -44,27 +44,27 @@ def failure(violation: InvariantViolation, replay: str) -> str:
 def told(
     log: Sequence[Record], wiretap: Wiretap, violation: InvariantViolation, lines: int = LINES
 ) -> list[str]:
-    """The last events before a violation, at the members concerned; all of them for 0 lines."""
+    """Describe the last `lines` events at the nodes involved in `violation` (0 for all events)."""
     until, reader = round(violation.time * SECOND), Reader(wiretap)
     events = list(concerning(log, concerned(violation), until))
     return [reader.sentence(record) for record in events[-lines:]]
 
 
 def concerned(violation: InvariantViolation) -> set[int]:
-    """The node that broke an invariant, and those that the details name."""
+    """Return the indexes of the violating node and of the nodes named in the details."""
     words = f"{violation.node} {violation.detail}"
     return {int(number) for number in re.findall(r"\bn(\d+)\b", words)}
 
 
 def concerning(log: Iterable[Record], nodes: set[int], until: int) -> Iterator[Record]:
-    """The events of these nodes and of the whole network, up to a moment.
+    """Yield the events of `nodes`, and network-wide events, up to time `until`.
 
-    Of datagrams, only those between these nodes; for a single node, all of its own.
+    Only datagrams between `nodes` are included. For a single node, all its datagrams are included.
     """
     for record in log:
         if record.at > until:
             return
-        if record.kind in DULL:
+        if record.kind in HIDDEN_KINDS:
             continue
         ends = {record.node, record.peer} - {NOBODY}
         if not ends or ends <= nodes or (len(nodes) == 1 and ends & nodes):
@@ -72,31 +72,31 @@ def concerning(log: Iterable[Record], nodes: set[int], until: int) -> Iterator[R
 
 
 class Reader:
-    """Turns the events of one run into sentences."""
+    """Formats the events of a run as text."""
 
     def __init__(self, wiretap: Wiretap) -> None:
         self._wiretap = wiretap
 
     def sentence(self, record: Record) -> str:
-        """One event, with its time in virtual seconds."""
-        return f"{record.at / SECOND:.3f} s {self._words(record)}"
+        """Describe `record`, prefixed with its time in virtual seconds."""
+        return f"{record.at / SECOND:.3f} s {self._describe(record)}"
 
     def holds(self, datagram: bytes) -> str:
-        """The messages in a datagram, in words."""
+        """Describe the messages in `datagram`."""
         try:
             messages = self._wiretap.open(datagram).messages
         except Dropped as dropped:
-            return f"{len(datagram)} bytes that do not open ({dropped.reason})"
+            return f"{len(datagram)} bytes that cannot be decrypted ({dropped.reason})"
         kinds = [_message(message) for message in messages]
         return ", ".join(dict.fromkeys(kinds)) or "nothing"
 
-    def _words(self, record: Record) -> str:
+    def _describe(self, record: Record) -> str:
         node, peer, kind = f"n{record.node}", f"n{record.peer}", record.kind
-        if kind in ARRIVES:
-            fate = f" ({ARRIVES[kind]})" if ARRIVES[kind] else ""
+        if kind in ARRIVAL_OUTCOMES:
+            fate = f" ({ARRIVAL_OUTCOMES[kind]})" if ARRIVAL_OUTCOMES[kind] else ""
             return f"{node} ← {peer} {self.holds(record.payload)}{fate}"
         if kind is Kind.LOSE:
-            target = "an address that no host has" if record.peer == NOBODY else peer
+            target = "an unassigned address" if record.peer == NOBODY else peer
             return f"{node} → {target} {self.holds(record.payload)}, lost"
         if kind is Kind.MEMBER:
             return f"{node}: {record.payload.decode()}"
@@ -119,20 +119,20 @@ def _message(message: Message) -> str:
             return f"join of {claim.name}"
     claims: Any = getattr(message, "claims", None)
     if claims:
-        said = ", ".join(
+        summary = ", ".join(
             f"{claim.name} {claim.state.name.lower()} {claim.incarnation}" for claim in claims[:3]
         )
-        return f"{_name(message)} ({said}{', …' if len(claims) > 3 else ''})"
+        return f"{_name(message)} ({summary}{', …' if len(claims) > 3 else ''})"
     return _name(message)
 
 
 def _name(message: Message) -> str:
-    """`ProbeRequest` as `probe request`."""
+    """Return the message type in lower-case words, such as `probe request`."""
     return re.sub(r"(?<=.)([A-Z])", r" \1", type(message).__name__).lower()
 
 
 def _payload(payload: bytes) -> str:
-    """The payload of a record, if it is text; its size otherwise."""
+    """Return `payload` as text if it is printable, and its size otherwise."""
     try:
         text = payload.decode()
     except UnicodeDecodeError:
@@ -145,22 +145,24 @@ BEFORE = 10
 
 
 def first_difference(a: Sequence[Record], b: Sequence[Record]) -> int | None:
-    """The index of the first event that differs between the logs; None when they are equal.
+    """Return the index of the first event that differs, or None if the logs are equal.
 
-    The field `cause` is not compared, as it is not part of the trace hash either.
+    The `cause` field is ignored because it is not part of the trace hash.
     """
-    for place, (one, other) in enumerate(zip_longest(a, b)):
+    for position, (one, other) in enumerate(zip_longest(a, b)):
         if one is None or other is None or one[:-1] != other[:-1]:
-            return place
+            return position
     return None
 
 
-def around(log: Sequence[Record], place: int, wiretap: Wiretap, before: int = BEFORE) -> list[str]:
-    """The event at an index, marked, after the events before it, in words."""
+def around(
+    log: Sequence[Record], position: int, wiretap: Wiretap, before: int = BEFORE
+) -> list[str]:
+    """Describe the event at `position`, marked with ">", and up to `before` preceding events."""
     reader = Reader(wiretap)
     lines = [
         f"  {index:>8} {reader.sentence(log[index])}"
-        for index in range(max(0, place - before), min(place, len(log)))
+        for index in range(max(0, position - before), min(position, len(log)))
     ]
-    here = reader.sentence(log[place]) if place < len(log) else "the run has ended"
-    return [*lines, f"> {place:>8} {here}"]
+    here = reader.sentence(log[position]) if position < len(log) else "the run has ended"
+    return [*lines, f"> {position:>8} {here}"]

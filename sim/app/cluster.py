@@ -1,4 +1,4 @@
-"""A cluster of whole nodes, as a test uses it."""
+"""A simulated cluster of real `Node` objects, for application tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from coterie.gossip import MemberEvent
 from coterie.node import Config, Node
 from coterie.node.config import HostName
 from coterie.node.system import place
-from coterie.sim.app.network import Wire, refuse_others
+from coterie.sim.app.network import Wire, reject_unsupported_faults
 from coterie.sim.app.runner import current_run, now
 from coterie.sim.app.system import AppHost, CrashedError, SimulatedMachine
 from coterie.sim.environment.event_queue import SECOND, finite, nanoseconds
@@ -27,17 +27,15 @@ Program = Callable[[Node], Awaitable[object]]
 
 
 def alive(node: Node) -> list[str]:
-    """The members that a node sees alive."""
+    """Return the names of the members that `node` considers alive."""
     return [member.name for member in node.members() if member.state == "alive"]
 
 
 class SimulatedCluster(Cluster):
-    """`nodes` members n0, n1, …, started one after the other at the same moment, joining through
-    n0. To be used inside `sim.app.run`: `async with SimulatedCluster(nodes=3) as cluster`.
+    """A cluster of nodes named n0, n1, … that start in order at one instant and join through n0.
 
-    `program(node)` runs beside every node, from each of its starts to its end, as in a process of
-    its own: a crash cancels it. `settings` go to the `Config` of every node. At the end of the
-    block, all nodes end at once, without leaving.
+    Use it inside `sim.app.run`, as `async with SimulatedCluster(nodes=3) as cluster`. When the
+    block exits, all nodes stop immediately without leaving gracefully.
     """
 
     def __init__(
@@ -49,7 +47,16 @@ class SimulatedCluster(Cluster):
         program: Program | None = None,
         **settings: Any,
     ) -> None:
-        """Without `seed`, it is that of the run."""
+        """Configure the cluster. The nodes start when the context is entered.
+
+        Args:
+            nodes: The number of nodes.
+            seed: The random seed. Defaults to the seed of the run.
+            faults: Network faults that apply to every link.
+            program: Called as `program(node)` each time a node starts. It runs until the node
+                stops, as if in the same process, so a crash cancels it.
+            **settings: Passed to the `Config` of every node.
+        """
         self._run = current_run()
         super().__init__(nodes, self._run.seed if seed is None else seed, faults)
         self._program = program
@@ -79,7 +86,7 @@ class SimulatedCluster(Cluster):
         with trio.CancelScope(shield=True):
             for host in self._hosts.values():
                 if host.node is not None:
-                    self._end(host)
+                    self._kill(host)
                 if host.boots:
                     await host.ended.wait()
         self._nursery.cancel_scope.cancel()
@@ -89,37 +96,46 @@ class SimulatedCluster(Cluster):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Every node, also those that do not run."""
+        """The names of all nodes, including stopped nodes."""
         return tuple(self._hosts)
 
     def __getitem__(self, name: str) -> Node:
-        """The node of this name. `KeyError` when there is none, `SimError` when it does not run."""
+        """Return the node called `name`.
+
+        Raises:
+            KeyError: There is no such node.
+            SimError: The node is not running.
+        """
         if name not in self._hosts:
             raise KeyError(name)
         return self._running(name)[1]
 
     def crash(self, name: str) -> None:
-        """End a process at once. Changes that were not on disk yet are lost.
+        """Kill a node immediately, losing any changes that have not reached the disk.
 
-        Its tasks are cancelled: a `finally` in your code still runs, but nothing that it does
-        reaches the network or the disk.
+        The node's tasks are cancelled. `finally` blocks in your code still run, but cannot affect
+        the network or the disk.
         """
         host, _ = self._running(name)
         host.record(Kind.CRASH)
-        self._end(host)
+        self._kill(host)
 
     async def leave(self, name: str) -> None:
-        """Let a node leave; returns when it has ended."""
+        """Make a node leave gracefully, and wait until it has stopped."""
         host, _ = self._running(name)
         host.record(Kind.LEAVE)
         host.asked_to_leave.set()
         await host.ended.wait()
 
     async def restart(self, name: str, *, lose_disk: bool = False) -> Node:
-        """Start a node again that crashed or left, from its disk or from an empty one."""
+        """Restart a node that crashed or left, with an empty disk if `lose_disk` is true.
+
+        Raises:
+            SimError: The node is unknown or still running.
+        """
         host = self._host(name)
         if host.node is not None:
-            raise SimError(f"{name} is running: only a node that crashed or left can restart")
+            raise SimError(f"{name} is running; it must crash or leave before it can restart")
         await host.ended.wait()
         if lose_disk:
             host.files.clear()
@@ -127,20 +143,23 @@ class SimulatedCluster(Cluster):
         return await self._start(host, [f"n{other}" for other in others])
 
     def skew(self, name: str, seconds: float) -> None:
-        """Set the wall clock of a host this far ahead of the true time; behind it, when negative.
-        It stays so through restarts.
+        """Offset a host's wall clock from true time by `seconds` (negative for behind).
+
+        The offset persists across restarts.
         """
         host = self._host(name)
-        host.skew = round(finite(seconds, "a skew is a number of seconds") * SECOND)
+        host.skew = round(finite(seconds, "skew must be a number of seconds") * SECOND)
         host.record(Kind.SKEW, b"%d" % host.skew)
 
     # The network.
 
     def link(self, a: str, b: str, **faults: float | None) -> None:
-        """Set the faults of the direction from `a` to `b`, until they are set again: any of
-        `Faults` but `rebind` and `replay`; the others are as everywhere.
+        """Override the faults of the link from `a` to `b` until the next call for that link.
+
+        `faults` accepts any field of `Faults` except `rebind` and `replay`. Omitted fields keep
+        their cluster-wide values.
         """
-        refuse_others(self.faults.changed(faults))
+        reject_unsupported_faults(self.faults.changed(faults))
         super().link(a, b, **faults)
 
     def _time(self) -> int:
@@ -149,8 +168,10 @@ class SimulatedCluster(Cluster):
     # Waiting, and results.
 
     async def until(self, predicate: Callable[[], object], timeout: float) -> float:
-        """Wait until `predicate()` holds; returns the virtual seconds that this took. `SimTimeout`
-        when it does not hold in time.
+        """Wait until `predicate()` is true, and return the elapsed virtual seconds.
+
+        Raises:
+            SimTimeout: The predicate was still false after `timeout` virtual seconds.
         """
         start = now()
         limit = start + nanoseconds(timeout, "timeout")
@@ -161,20 +182,25 @@ class SimulatedCluster(Cluster):
         return (now() - start) / SECOND
 
     async def converged(self, timeout: float) -> float:
-        """Wait until every running node sees exactly the running nodes alive, and all hold the same
-        data; returns the virtual seconds that this took. `SimTimeout` when they do not in time.
+        """Wait for the cluster to converge, and return the elapsed virtual seconds.
+
+        The cluster has converged when all running nodes hold the same data and consider exactly the
+        running nodes alive.
+
+        Raises:
+            SimTimeout: The cluster did not converge within `timeout` virtual seconds.
         """
         return await self.until(self.agree, timeout)
 
     def agree(self) -> bool:
-        """Whether the cluster has converged now."""
+        """Return whether the cluster is currently converged."""
         nodes = [host.node for host in self._hosts.values() if host.node is not None]
         running = [node for node in nodes if node.phase == "running"]
         return disagreeing(running, alive) < 0
 
     @property
     def messages(self) -> int:
-        """Datagrams sent so far, also those that were lost."""
+        """The number of datagrams sent so far, including lost datagrams."""
         return self._wire.messages
 
     @property
@@ -194,18 +220,18 @@ class SimulatedCluster(Cluster):
             "secret": b64encode(derived(self.seed, "cluster secret")),
             "data_dir": host.name,
         }
-        await self._nursery.start(self._live, host, Config(**(settings | self._settings)))
+        await self._nursery.start(self._run_node, host, Config(**(settings | self._settings)))
         return self._running(host.name)[1]
 
-    async def _live(
+    async def _run_node(
         self, host: AppHost, config: Config, task_status: trio.TaskStatus[None]
     ) -> None:
-        """One host, from its start to its end."""
+        """Run a node and its program on `host` until the node leaves or crashes."""
         try:
             async with Node(config) as node:
                 host.node = node
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._listen, host, node)
+                    nursery.start_soon(self._record_events, host, node)
                     if self._program is not None:
                         nursery.start_soon(self._program, node)
                     task_status.started()
@@ -220,7 +246,7 @@ class SimulatedCluster(Cluster):
                 host.machine.over = True
             host.ended.set()
 
-    async def _listen(self, host: AppHost, node: Node) -> None:
+    async def _record_events(self, host: AppHost, node: Node) -> None:
         """Record the membership events of a node."""
         async for event in node.events():
             if isinstance(event, MemberEvent):
@@ -229,13 +255,13 @@ class SimulatedCluster(Cluster):
                 host.record(Kind.MEMBER, words.encode())
                 self.events.append((now() / SECOND, host.name, event))
 
-    def _end(self, host: AppHost) -> None:
+    def _kill(self, host: AppHost) -> None:
         host.node = None
         assert host.machine is not None
         host.machine.crash()
 
     def _machine(self, config: Config) -> SimulatedMachine:
-        """The machine of a node with this name, or without a name of its own, at this address."""
+        """Boot the host for `config`, found by node name or, for an unnamed node, by address."""
         here = [p for p in self._hosts.values() if str(p.address) == config.bind]
         unnamed = isinstance(config.name, HostName) and here
         return (here[0] if unnamed else self._host(config.name)).boot(config)
@@ -246,5 +272,5 @@ class SimulatedCluster(Cluster):
     def _running(self, name: str) -> tuple[AppHost, Node]:
         host = self._host(name)
         if host.node is None:
-            raise SimError(f"{name} does not run: it crashed or left; restart() brings it back")
+            raise SimError(f"{name} is not running: it crashed or left; call restart() first")
         return host, host.node

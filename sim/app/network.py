@@ -1,8 +1,8 @@
-"""The network of whole nodes: sockets without a kernel, and one task that delivers datagrams.
+"""In-memory sockets for simulated nodes, and the task that delivers their datagrams.
 
-The same `Network` as in `sim.Simulation` decides the fate of a datagram when it is sent. Datagrams
-under way wait in one queue, ordered by (time, sequence), and arrive at their nanosecond, whatever
-trio does in between.
+The outcome of a datagram is decided at send time by the `Network` class that `sim.Simulation` also
+uses. In-flight datagrams wait in a single queue ordered by (time, sequence), and arrive at the
+exact nanosecond regardless of trio's scheduling.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from coterie.sim.environment.trace import NOBODY, Kind, Trace
 from coterie.sim.errors import SimError
 
 
-def refuse_others(faults: Faults) -> None:
-    """`SimError` for the faults that are not simulated for whole nodes."""
+def reject_unsupported_faults(faults: Faults) -> None:
+    """Raise `SimError` if `faults` enables a fault that `sim.app` does not simulate."""
     for name in ("rebind", "replay"):
         if getattr(faults, name):
-            raise SimError(f"{name} is not simulated for whole nodes: sim.Simulation has it")
+            raise SimError(f"{name} is not supported by sim.app; use sim.Simulation")
 
 
 class Wire:
-    """The network between the hosts, which are known by their index."""
+    """The network between the hosts, which are identified by index."""
 
     def __init__(
         self, addresses: Sequence[Address], seed: int, faults: Faults, trace: Trace
     ) -> None:
-        refuse_others(faults)
+        reject_unsupported_faults(faults)
         self.network = Network(len(addresses), seed, faults)
         self.messages = 0
         self._addresses = addresses
@@ -44,52 +44,52 @@ class Wire:
         self._index = {address: index for index, address in enumerate(addresses)}
         self._sockets: dict[int, WireSocket] = {}
         # (time, sequence, source, target, datagram, whether it comes back as refused)
-        self._under_way: list[tuple[int, int, int, int, bytes, bool]] = []
+        self._in_flight: list[tuple[int, int, int, int, bytes, bool]] = []
         self._sequence = 0
         self._waiting_until = math.inf
-        self._earlier = trio.Event()
+        self._wakeup = trio.Event()
 
     def listen(self, index: int) -> WireSocket:
-        """The socket of a new process on this host."""
+        """Create the socket for a new process on host `index`."""
         self._sockets[index] = WireSocket(self, index)
         return self._sockets[index]
 
-    def forget(self, sock: WireSocket) -> None:
-        """Close a socket: its host refuses datagrams from now on."""
+    def unregister(self, sock: WireSocket) -> None:
+        """Unregister `sock`, so that its host refuses further datagrams."""
         if self._sockets.get(sock.index) is sock:
             del self._sockets[sock.index]
 
     def send(self, source: int, datagram: bytes, address: Address) -> None:
-        """Send a datagram; its fate is decided now."""
+        """Send a datagram, deciding immediately whether and when it will arrive."""
         self.messages += 1
         at, target = now(), self._index.get(address, NOBODY)
         copies = self.network.carry(source, target, datagram, at) if target != NOBODY else ()
         if not copies:
             self._trace.record(at, Kind.LOSE, source, target, datagram)
-            takes = None if target == NOBODY else self.network.rejected(source, target, at)
-            if takes is not None:
-                self._put(at + takes, target, source, datagram[:QUOTED], refused=True)
+            delay = None if target == NOBODY else self.network.rejected(source, target, at)
+            if delay is not None:
+                self._enqueue(at + delay, target, source, datagram[:QUOTED], refused=True)
         for copy in copies:
-            self._put(at + copy.delay, source, target, copy.datagram)
+            self._enqueue(at + copy.delay, source, target, copy.datagram)
 
-    def _put(
+    def _enqueue(
         self, due: int, source: int, target: int, datagram: bytes, *, refused: bool = False
     ) -> None:
         self._sequence += 1
-        heappush(self._under_way, (due, self._sequence, source, target, datagram, refused))
+        heappush(self._in_flight, (due, self._sequence, source, target, datagram, refused))
         if due < self._waiting_until:
-            self._earlier.set()
+            self._wakeup.set()
 
     async def run(self) -> None:
         """Deliver datagrams until the task is cancelled."""
         while True:
-            self._earlier = trio.Event()
-            self._waiting_until = self._under_way[0][0] if self._under_way else math.inf
+            self._wakeup = trio.Event()
+            self._waiting_until = self._in_flight[0][0] if self._in_flight else math.inf
             with trio.move_on_at(self._waiting_until / SECOND):
-                await self._earlier.wait()
+                await self._wakeup.wait()
             at = now()
-            while self._under_way and self._under_way[0][0] <= at:
-                self._arrive(*heappop(self._under_way)[2:], at)
+            while self._in_flight and self._in_flight[0][0] <= at:
+                self._arrive(*heappop(self._in_flight)[2:], at)
 
     def _arrive(self, source: int, target: int, datagram: bytes, refused: bool, at: int) -> None:
         sock = self._sockets.get(target)
@@ -103,53 +103,55 @@ class Wire:
         if sock is not None:
             sock.arrived(datagram, self._addresses[source])
             return
-        takes = self.network.refuse(target, source, at)
-        if takes is not None:
-            self._put(at + takes, target, source, datagram[:QUOTED], refused=True)
+        delay = self.network.refuse(target, source, at)
+        if delay is not None:
+            self._enqueue(at + delay, target, source, datagram[:QUOTED], refused=True)
 
 
 class WireSocket:
-    """The socket of one process, a `node.machine.Socket`."""
+    """The in-memory socket of a process. Implements `node.system.Socket`."""
 
     def __init__(self, wire: Wire, index: int) -> None:
         self.index = index
         self.news = trio.Event()
-        """Set when a datagram arrives, and when the process has to end."""
+        """Set when a datagram arrives or the process must exit."""
         self._wire = wire
         self._inbox: deque[tuple[bytes, Address]] = deque()
         self._refused: list[bytes] = []
         self._closed = False
 
     def arrived(self, datagram: bytes, source: Address) -> None:
-        """Keep a datagram for the process."""
+        """Queue a received datagram."""
         self._inbox.append((datagram, source))
         self.news.set()
 
     def bounced(self, quoted: bytes) -> None:
-        """Keep the beginning of a datagram that was refused."""
+        """Queue the quoted prefix of a refused datagram."""
         self._refused.append(quoted)
         self.news.set()
 
     def errors(self) -> Errors:
-        """Take the refused datagrams."""
+        """Return and clear the refused datagrams."""
         refused, self._refused = self._refused, []
         return Errors(refused, Counter())
 
     def recvfrom(self, _: int, /) -> tuple[bytes, Address]:
-        """The oldest datagram; `BlockingIOError` when there is none.
+        """Return the oldest queued datagram, or raise `BlockingIOError` if there is none.
 
-        `ConnectionRefusedError` until `errors` took the refused ones; a real socket raises it once.
+        Raises `ConnectionRefusedError` until `errors` has drained the refused datagrams. A real
+        socket raises it only once.
         """
         if self._refused:
             raise ConnectionRefusedError
         if not self._inbox:
-            if self.news.is_set():  # never while a task waits for it
+            # Replace the event only once it is set, so that no waiting task is stranded.
+            if self.news.is_set():
                 self.news = trio.Event()
             raise BlockingIOError
         return self._inbox.popleft()
 
     def sendto(self, data: bytes, address: tuple[str, int], /) -> int:
-        """Send, unless the process has ended."""
+        """Send `data`, or discard it if the socket is closed."""
         if not self._closed:
             self._wire.send(self.index, data, Address(*address))
         return len(data)
@@ -158,4 +160,4 @@ class WireSocket:
         """Stop sending and receiving."""
         self._closed = True
         self._inbox.clear()
-        self._wire.forget(self)
+        self._wire.unregister(self)

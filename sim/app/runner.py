@@ -1,4 +1,4 @@
-"""One run of trio from a seed: virtual time, seeded random numbers, and a hash of every step."""
+"""Deterministic trio runs: virtual time, seeded randomness and a hash of every task step."""
 
 from __future__ import annotations
 
@@ -24,12 +24,11 @@ from coterie.sim.errors import SimError, SimTimeout
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-SWITCH = "_ALLOW_DETERMINISTIC_SCHEDULING"
-CHANCE = "_r"
+TRIO_DETERMINISM_FLAG = "_ALLOW_DETERMINISTIC_SCHEDULING"
+TRIO_RNG_NAME = "_r"
 
 RUN_SECONDS_MAX = 3600.0
-"""Virtual seconds that a run may take. Waiting costs no real time, so a deadlock would never
-end."""
+"""Default limit on virtual time. Without a limit, a deadlocked program would run forever."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +42,7 @@ class Outcome(Generic[T]):
     seconds: float
     """The virtual time that passed."""
     log: tuple[Record, ...]
-    """The events of the cluster, in order; empty without `keep`."""
+    """The cluster's events in order. Empty unless `keep` was set."""
 
 
 class Run(trio.abc.Instrument):
@@ -53,7 +52,7 @@ class Run(trio.abc.Instrument):
         self.seed = seed
         self.trace = Trace(keep=keep)
         self.hosts: dict[str, Address] = {}
-        """Every simulated host by its name, as a resolver would know it."""
+        """The address of each simulated host, for name resolution."""
         self._steps = blake2b(digest_size=16, person=b"coterie.steps")
         self._spawned = 0
         self._numbers: dict[trio.lowlevel.Task, int] = {}
@@ -67,7 +66,7 @@ class Run(trio.abc.Instrument):
     # Tasks are numbered in the order in which they start: a name may contain a memory address.
 
     def task_spawned(self, task: trio.lowlevel.Task) -> None:
-        """Number a new task."""
+        """Assign the next number to `task`."""
         self._spawned += 1
         self._numbers[task] = self._spawned
 
@@ -84,16 +83,16 @@ _current: trio.lowlevel.RunVar[Run] = trio.lowlevel.RunVar("coterie.simulated ru
 
 
 def now() -> int:
-    """The virtual time, in nanoseconds."""
+    """Return the virtual time in nanoseconds."""
     return round(trio.current_time() * SECOND)
 
 
 def current_run() -> Run:
-    """The current run; `SimError` outside of one."""
+    """Return the current run, or raise `SimError` if there is none."""
     try:
         return _current.get()
     except (LookupError, RuntimeError):
-        raise SimError("a simulated cluster needs virtual time: sim.app.run(main)") from None
+        raise SimError("a simulated cluster needs virtual time; use sim.app.run(main)") from None
 
 
 def run(
@@ -103,22 +102,36 @@ def run(
     limit: float = RUN_SECONDS_MAX,
     keep: bool = False,
 ) -> Outcome[T]:
-    """Run `main(*arguments)` as `trio.run` does, in virtual time, with all randomness from the
-    seed.
+    """Run `main(*arguments)` like `trio.run`, but in virtual time and with seeded randomness.
 
-    `SimTimeout` when it has not ended after `limit` virtual seconds. Its exceptions propagate, with
-    a note that has the seed. With `keep`, the outcome has the log of all events.
+    Exceptions from `main` propagate with a note that gives the seed.
+
+    Args:
+        main: The async function to run.
+        *arguments: Positional arguments for `main`.
+        seed: The seed from which all randomness derives.
+        limit: The maximum duration, in virtual seconds.
+        keep: Whether to include the event log in the outcome.
+
+    Returns:
+        The return value of `main`, with the trace hash and the elapsed virtual time.
+
+    Raises:
+        SimTimeout: `main` did not finish within `limit`.
+        SimError: `seed` is not an integer, or trio is already running.
     """
     if type(seed) is not int:
-        raise SimError(f"seed is an integer, not {seed!r}")
+        raise SimError(f"seed must be an integer, got {seed!r}")
     if trio.lowlevel.in_trio_run():
-        raise SimError("a simulated run is a run of trio of its own: begin it in a plain function")
+        raise SimError(
+            "cannot start a simulated run inside trio; call it from a synchronous function"
+        )
     state = Run(seed, keep=keep)
     clock = MockClock(autojump_threshold=0)
     try:
         with deterministic(seed):
             value = trio.run(
-                _begin, state, limit, main, arguments, clock=clock, instruments=[state]
+                _run_main, state, limit, main, arguments, clock=clock, instruments=[state]
             )
     except BaseException as error:
         error.add_note(f"simulated: seed {seed}, {clock.current_time():.3f} virtual seconds")
@@ -127,12 +140,12 @@ def run(
     return Outcome(value, state.trace_hash, clock.current_time(), log)
 
 
-async def _begin(
+async def _run_main(
     state: Run, limit: float, main: Callable[[*Ts], Awaitable[T]], arguments: tuple[*Ts]
 ) -> T:
     _current.set(state)
     trio.socket.set_custom_socket_factory(NoSockets())
-    trio.socket.set_custom_hostname_resolver(Names(state))
+    trio.socket.set_custom_hostname_resolver(SimulatedResolver(state))
     with trio.move_on_after(limit):
         return await main(*arguments)
     raise SimTimeout(f"the program has not ended after {limit:g} virtual seconds")
@@ -140,44 +153,44 @@ async def _begin(
 
 @contextmanager
 def deterministic(seed: int) -> Iterator[None]:
-    """Set both of trio's switches, seed the module `random`, and stop the garbage collector; at the
-    end, restore all of them.
-    """
+    """Temporarily make trio's scheduler deterministic, seed `random` and disable the collector."""
     names = vars(scheduler)
-    if SWITCH not in names or CHANCE not in names:
-        raise SimError(f"trio {trio.__version__} cannot be made deterministic: it has no {SWITCH}")
-    chance, collecting = names[CHANCE], gc.isenabled()
-    before = names[SWITCH], chance.getstate(), random.getstate()
-    names[SWITCH] = True
-    chance.seed(derived(seed, "scheduler"))
+    if TRIO_DETERMINISM_FLAG not in names or TRIO_RNG_NAME not in names:
+        raise SimError(
+            f"cannot make trio {trio.__version__} deterministic: missing {TRIO_DETERMINISM_FLAG}"
+        )
+    rng, gc_was_enabled = names[TRIO_RNG_NAME], gc.isenabled()
+    before = names[TRIO_DETERMINISM_FLAG], rng.getstate(), random.getstate()
+    names[TRIO_DETERMINISM_FLAG] = True
+    rng.seed(derived(seed, "scheduler"))
     random.seed(derived(seed, "random"))
     gc.disable()
     try:
         yield
     finally:
-        names[SWITCH] = before[0]
-        chance.setstate(before[1])
+        names[TRIO_DETERMINISM_FLAG] = before[0]
+        rng.setstate(before[1])
         random.setstate(before[2])
-        if collecting:
+        if gc_was_enabled:
             gc.enable()
 
 
 class NoSockets(trio.abc.SocketFactory):
-    """A simulated run has no real network."""
+    """A socket factory that blocks access to the real network."""
 
     def socket(self, *_: object) -> NoReturn:
-        """Refuse: a real socket would make the run depend on the real network."""
-        raise SimError("a simulated run has no real sockets: its nodes have a network of their own")
+        """Raise `SimError`, because a real socket would make the run nondeterministic."""
+        raise SimError("a simulated run has no real sockets; its nodes use an in-memory network")
 
 
-class Names(trio.abc.HostnameResolver):
-    """Resolves the names of the hosts of the cluster, and no others."""
+class SimulatedResolver(trio.abc.HostnameResolver):
+    """A resolver that knows only the simulated hosts."""
 
     def __init__(self, state: Run) -> None:
         self._state = state
 
     async def getaddrinfo(self, host: bytes | None, port: Any, *_: Any, **__: Any) -> list[Any]:
-        """The one address of a host of the cluster."""
+        """Return the single address of a simulated host."""
         await trio.lowlevel.checkpoint()
         found = self._state.hosts.get((host or b"").decode("ascii", "replace"))
         if found is None:
@@ -186,5 +199,5 @@ class Names(trio.abc.HostnameResolver):
         return [(socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_UDP, "", at)]
 
     async def getnameinfo(self, sockaddr: object, *_: object) -> tuple[str, str]:
-        """Refuse: simulated addresses have no names."""
+        """Raise `socket.gaierror`, because reverse lookups are not simulated."""
         raise socket.gaierror(socket.EAI_NONAME, f"no name for {sockaddr!r}")

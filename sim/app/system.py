@@ -1,4 +1,4 @@
-"""The machines that simulated nodes run on, in place of the real one of `node.machine`."""
+"""Simulated replacements for the operating-system interface in `node.system`."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from coterie.sim.environment.trace import Kind, Trace
 from coterie.sim.errors import SimError
 
 FLUSH_SECONDS = 0.001
-"""Virtual seconds until a transaction is on the disk: as with a good SSD."""
+"""Virtual time to commit a transaction, comparable to a good SSD."""
 
 Records = dict[bytes, bytes]
 
 
 class CrashedError(SimError):
-    """Ends the tasks of a node that was crashed. Nothing that they do has an effect any more."""
+    """Raised to terminate the tasks of a crashed node. Their further actions have no effect."""
 
 
 class AppHost:
-    """A host: its disk and its clock, which survive a crash, and the process on it, if any."""
+    """A simulated host: a disk and a clock that survive crashes, and at most one process."""
 
     def __init__(self, index: int, address: Address, seed: int, wire: Wire, trace: Trace) -> None:
         self.index = index
@@ -50,9 +50,9 @@ class AppHost:
         self.ended = trio.Event()
 
     def boot(self, config: Config) -> SimulatedMachine:
-        """The machine of a new process on this host."""
+        """Return the system interface for a new process on this host."""
         if self.machine is not None and not self.machine.over:
-            raise SimError(f"{config.name} runs already: one node a host")
+            raise SimError(f"{config.name} is already running; a host can run only one node")
         self.boots += 1
         self.machine = SimulatedMachine(self)
         return self.machine
@@ -63,7 +63,7 @@ class AppHost:
 
 
 class SimulatedMachine(Machine):
-    """A host, as one process uses it. The next process after a crash gets another."""
+    """One process's interface to its host. A restarted process gets a new instance."""
 
     tells_version_1 = False
 
@@ -76,7 +76,7 @@ class SimulatedMachine(Machine):
         self._socket: WireSocket | None = None
 
     def crash(self) -> None:
-        """Cut off the network and the disk at once; the process ends at its next checkpoint."""
+        """Disconnect the network and the disk. The process exits at its next checkpoint."""
         self.over = True
         self.ended.set()
         if self._socket is not None:
@@ -84,27 +84,27 @@ class SimulatedMachine(Machine):
             self._socket.news.set()
 
     def listen(self, *addresses: Address) -> tuple[Any, Address]:
-        """The one socket of this host."""
+        """Open the host's only socket."""
         self._host.record(Kind.START)
         self._socket = self._host.wire.listen(self._host.index)
         return self._socket, addresses[0]
 
     def group(self, config: Config) -> None:
-        """None: a simulated host has one process."""
+        """Return None, because a simulated host runs a single process."""
 
     async def readable(self, sock: WireSocket) -> None:
-        """Wait for a datagram; `CrashedError` when the process was crashed."""
+        """Wait for a datagram. Raise `CrashedError` if the process has crashed."""
         if not self.over:
             await sock.news.wait()
         if self.over:
             raise CrashedError(f"{self._host.name} was crashed")
 
     def errors(self, sock: WireSocket) -> Errors:
-        """The datagrams that were refused since the last call."""
+        """Return the datagrams refused since the last call."""
         return sock.errors()
 
     def disk(self, directory: str | Path, *_: object) -> Disk:
-        """The disk, as the previous process left it. Nothing is sealed: it is no file."""
+        """Open the disk as the previous process left it. There is no encryption at rest."""
         return SimulatedDisk(directory, self, self._host)
 
     @property
@@ -113,28 +113,28 @@ class SimulatedMachine(Machine):
         return self._host.name
 
     def wall(self) -> int:
-        """The time of day on this host."""
+        """Return the host's wall-clock time in nanoseconds."""
         return EPOCH + now() + self._host.skew
 
     def uptime(self) -> float:
-        """The virtual time, in seconds."""
+        """Return the virtual time in seconds."""
         return now() / NS
 
     def boot(self) -> str:
-        """Nothing: the real machine has no part in a run."""
+        """Return an empty boot ID, so that the real host cannot affect the run."""
         return ""
 
     def entropy(self, size: int) -> bytes:
-        """Random bytes, from the seed."""
+        """Return `size` random bytes derived from the seed."""
         return self._entropy.randbytes(size)
 
     def random(self) -> Random:
-        """Random numbers, from the seed."""
+        """Return a random generator derived from the seed."""
         return self._random
 
 
 class SimulatedDisk(Disk):
-    """A disk in virtual time. A crash loses the transaction that is being written, as a whole."""
+    """An in-memory disk. A crash discards the entire transaction in progress."""
 
     def __init__(self, directory: str | Path, machine: SimulatedMachine, host: AppHost) -> None:
         self._machine = machine
@@ -142,12 +142,12 @@ class SimulatedDisk(Disk):
         super().__init__(directory)
 
     def load(self, directory: Path) -> Records:
-        """The records on the disk."""
+        """Return the stored records."""
         self._records = self._host.files.setdefault(directory, {})
         return dict(sorted(self._records.items()))
 
     async def write(self, records: dict[bytes, bytes | None]) -> None:
-        """One transaction, in virtual time."""
+        """Commit `records` atomically after a simulated delay."""
         with trio.move_on_after(FLUSH_SECONDS):
             await self._machine.ended.wait()
         if self._machine.over:

@@ -1,1 +1,1 @@
-"""The verbs of `coterie sim`, one module each, with `add(verbs)` and `run(args)`."""
+"""The subcommands of `coterie sim`. Each module provides `add` and `run`."""

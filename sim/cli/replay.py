@@ -1,7 +1,6 @@
-"""`coterie sim replay`: plays a seed or a saved plan again, and shows the events before a
-violation.
+"""`coterie sim replay`: reruns a seed or saved plan and shows the events before a violation.
 
-Exit codes: 0 when every invariant held, 1 when one was broken, 2 for invalid arguments.
+Exit codes: 0 if every invariant held, 1 if an invariant was violated, 2 for invalid arguments.
 """
 
 from __future__ import annotations
@@ -19,20 +18,20 @@ from coterie.sim.plans.runner import Outcome, play
 from coterie.sim.plans.saved_plans import Saved
 
 
-def add(verbs: Any) -> None:
-    """Add the verb."""
-    replay = verbs.add_parser("replay", help="play a seed or a saved plan again")
+def add(subparsers: Any) -> None:
+    """Register the `replay` subcommand."""
+    replay = subparsers.add_parser("replay", help="rerun a seed or a saved plan")
     add_source(replay)
-    text = f"last events to show of the members concerned, 0 for all (default {LINES})"
+    text = f"number of events to show before a violation, 0 for all (default {LINES})"
     replay.add_argument("--story", type=int, default=LINES, metavar="N", help=text)
     replay.add_argument("-o", dest="output", default="table", choices=["table", "json"])
     replay.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Play the plan, and report violations."""
+    """Run the plan and report violations."""
     if args.story < 0:
-        raise SimError(f"--story is a number of events, 0 or more, not {args.story}")
+        raise SimError(f"--story must be a non-negative integer, got {args.story}")
     saved = chosen(args)
     with planted(saved.canary):
         outcome = play(saved.plan, keep=True)
@@ -49,7 +48,7 @@ def show_json(saved: Saved, outcome: Outcome, command: str, story: int) -> None:
         "saved_hash": saved.trace_hash or None,
         "same": outcome.trace_hash == saved.trace_hash if saved.trace_hash else None,
         "violations": [
-            {**violation.to_data(), "story": told_of(outcome, violation, story)}
+            {**violation.to_data(), "story": violation_timeline(outcome, violation, story)}
             for violation in outcome.violations
         ],
         "virtual_seconds": outcome.simulation.now,
@@ -62,23 +61,23 @@ def show_text(saved: Saved, outcome: Outcome, command: str, story: int) -> None:
     """Print each violation with the events before it, and compare the run with the saved one."""
     for violation in outcome.violations:
         print(failure(violation, command))
-        for line in told_of(outcome, violation, story):
+        for line in violation_timeline(outcome, violation, story):
             print(f"  {line}")
         if violation.__cause__:
             print_exception(violation.__cause__)
     if not outcome.violations:
         expected = f"; when saved, it broke {saved.invariant}" * bool(saved.invariant)
         print(f"every invariant held, to {outcome.simulation.now:g} s{expected}")
-    print(f"trace hash {outcome.trace_hash}{verdict(saved, outcome)}")
+    print(f"trace hash {outcome.trace_hash}{compare_with_saved(saved, outcome)}")
 
 
-def told_of(outcome: Outcome, violation: InvariantViolation, lines: int) -> list[str]:
-    """The last events of the members that a violation concerns, in words."""
+def violation_timeline(outcome: Outcome, violation: InvariantViolation, lines: int) -> list[str]:
+    """Describe the last `lines` events at the nodes involved in `violation`."""
     return told(outcome.simulation.log, outcome.simulation.wiretap, violation, lines)
 
 
-def verdict(saved: Saved, outcome: Outcome) -> str:
-    """Whether the trace hash is the saved one, in words."""
+def compare_with_saved(saved: Saved, outcome: Outcome) -> str:
+    """Describe whether the trace hash matches the saved hash."""
     if not saved.trace_hash:
         return ""
     if saved.trace_hash == outcome.trace_hash:

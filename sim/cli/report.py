@@ -14,47 +14,49 @@ from pathlib import Path
 from typing import Any
 
 from coterie.sim.canaries import canary, planted
-from coterie.sim.cli.run import NODES, SECONDS, flags, left_to_itself
+from coterie.sim.cli.run import NODES, SECONDS, flags, plan_from_flags
 from coterie.sim.cli.sources import add_canary, chosen
 from coterie.sim.environment.faults import ROWS
 from coterie.sim.errors import SimError
 from coterie.sim.plans.saved_plans import Saved
 
 
-def add(verbs: Any) -> None:
-    """Add the verb."""
-    parser = verbs.add_parser("report", help="write a run as one HTML page, with every datagram")
+def add(subparsers: Any) -> None:
+    """Register the `report` subcommand."""
+    parser = subparsers.add_parser(
+        "report", help="write a run as one HTML page, with every datagram"
+    )
     parser.add_argument("file", nargs="?", metavar="FILE", help="a saved plan, JSON or TOML")
-    parser.add_argument("--scenario", metavar="FILE", help="the same")
-    text = "the plan that sweep draws from K; with any flag below, the run of `sim run --seed K`"
+    parser.add_argument("--scenario", metavar="FILE", help="same as the FILE argument")
+    text = "use the sweep plan for seed K; with any flag below, same as `sim run --seed K`"
     parser.add_argument("--seed", type=int, metavar="K", help=text)
-    parser.add_argument("--nodes", type=int, metavar="N", help=f"how many members ({NODES})")
+    parser.add_argument("--nodes", type=int, metavar="N", help=f"number of members ({NODES})")
     parser.add_argument("--seconds", type=float, metavar="S", help=f"virtual seconds ({SECONDS:g})")
     parser.add_argument("--workload", action="store_true", help="change data during the run")
     for name in ROWS:
-        words = "of the network, as in `sim run`"
+        words = "network fault, as in `sim run`"
         parser.add_argument(*flags(name), type=float, metavar="X", help=words)
     add_canary(parser)
-    text = "where the page goes (default report.html)"
+    text = "output file (default report.html)"
     parser.add_argument("-o", dest="output", default="report.html", metavar="PAGE", help=text)
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Play the run, write the page, and print its path."""
+    """Run the plan, write the page and print its path."""
     from coterie.sim.analysis.report import report
 
     output = Path(args.output)
-    saved, has_users = asked(args)
+    saved, has_workload = resolve_run(args)
     if output.is_dir() or not output.absolute().parent.is_dir():
-        raise SimError(f"{output} cannot be written: it is a folder, or its folder is missing")
+        raise SimError(f"cannot write {output}: it is a directory, or its parent does not exist")
     with planted(saved.canary):
-        outcome, page = report(saved.plan, command(args), workload=has_users)
+        outcome, page = report(saved.plan, command(args), workload=has_workload)
     try:
         output.write_text(page, "utf-8")
     except OSError as error:
         print(
-            f"coterie: {output} cannot be written ({error.strerror or error}); try: another -o",
+            f"coterie: cannot write {output} ({error.strerror or error}); try: change -o",
             file=sys.stderr,
         )
         return 2
@@ -64,26 +66,28 @@ def run(args: argparse.Namespace) -> int:
     return 1 if outcome.violations else 0
 
 
-def asked(args: argparse.Namespace) -> tuple[Saved, bool]:
-    """The run that the arguments describe, and whether `Workload` changes data in it; `SimError`
-    when they describe none, or two.
+def resolve_run(args: argparse.Namespace) -> tuple[Saved, bool]:
+    """Return the run that `args` describes, and whether it needs a `Workload`.
+
+    Raises `SimError` if the arguments are invalid or conflict.
     """
     flags_of_run = [getattr(args, name) for name in ("nodes", "seconds", *ROWS)]
     plain = args.workload or any(value is not None for value in flags_of_run)
     files = [name for name in (args.file, args.scenario) if name is not None]
     if len(files) > 1 or (files and (plain or args.seed is not None)):
-        raise SimError("a saved plan is a whole run: give one file, without a seed or other flags")
+        raise SimError("cannot combine a saved plan with another file, a seed or other flags")
     if files or (args.seed is not None and not plain):
-        args.file, args.scenario = files[0] if files else None, None  # one name for both
+        # `--scenario` is an alias for the positional argument.
+        args.file, args.scenario = files[0] if files else None, None
         return chosen(args), False
     if args.canary and canary(args.canary).leak:
-        raise SimError(f"one run cannot show {args.canary}: coterie sim run --canary {args.canary}")
-    plan, has_users = left_to_itself(args)
-    return Saved(plan, canary=args.canary), has_users
+        raise SimError(f"cannot report {args.canary}; use coterie sim run --canary {args.canary}")
+    plan, has_workload = plan_from_flags(args)
+    return Saved(plan, canary=args.canary), has_workload
 
 
 def command(args: argparse.Namespace) -> str:
-    """The command line that repeats this run."""
+    """Return the command line that reproduces this run."""
     words = ["coterie", "sim", "report", *([args.file] if args.file else [])]
     for name in ("scenario", "seed", "nodes", "seconds", *ROWS):
         value = getattr(args, name)

@@ -29,22 +29,22 @@ NODES, SECONDS = 5, 60.0
 """The defaults of a run."""
 
 REFRESH_SECONDS = 0.2
-"""Real seconds between two lines of progress."""
+"""Real time between progress updates on a terminal."""
 
-Say = Callable[[str], None]
+WriteStatus = Callable[[str], None]
 
 
-def add(verbs: Any) -> None:
-    """Add the verb."""
-    run_parser = verbs.add_parser("run", help="let a cluster run for a while")
-    run_parser.add_argument("--nodes", type=int, help=f"how many members (default {NODES})")
+def add(subparsers: Any) -> None:
+    """Register the `run` subcommand."""
+    run_parser = subparsers.add_parser("run", help="simulate a cluster or a scenario")
+    run_parser.add_argument("--nodes", type=int, help=f"number of members (default {NODES})")
     run_parser.add_argument("--seconds", type=float, help=f"virtual seconds (default {SECONDS:g})")
-    run_parser.add_argument("--seed", type=int, help="all of its chance (default 0, or the file's)")
+    run_parser.add_argument("--seed", type=int, help="random seed (default 0, or the plan's)")
     text = "a plan in TOML or JSON, instead of the other options"
     run_parser.add_argument("--scenario", metavar="FILE", help=text)
-    text = "change data at random nodes all the while"
+    text = "write continuously at random nodes"
     run_parser.add_argument("--workload", action="store_true", help=text)
-    text = "plant a defect that has to make it fail, or list them"
+    text = "inject a known bug that must fail the run, or list the canaries"
     run_parser.add_argument("--canary", default="", metavar="NAME|list", help=text)
     network = run_parser.add_argument_group(
         "the network", "P is the probability for each datagram, S a time in seconds; 0 is off"
@@ -56,7 +56,7 @@ def add(verbs: Any) -> None:
 
 
 def flags(name: str) -> list[str]:
-    """The spellings of the option of a fault: with hyphens, and as in `Faults`."""
+    """Return the option spellings for the `Faults` field `name`: hyphenated and verbatim."""
     return [*dict.fromkeys((f"--{name.replace('_', '-')}", f"--{name}"))]
 
 
@@ -67,9 +67,11 @@ def run(args: argparse.Namespace) -> int:
         list_canaries(args.output)
         return 0
     try:
-        plan, has_users = left_to_itself(args) if args.scenario is None else (scenario(args), False)
+        plan, has_workload = (
+            plan_from_flags(args) if args.scenario is None else (scenario(args), False)
+        )
     except PlanError as error:
-        print(f"coterie: {error}; try: one of examples/scenarios", file=sys.stderr)
+        print(f"coterie: {error}; try: start from examples/scenarios", file=sys.stderr)
         return 2
 
     def prepare(sim: Simulation) -> None:
@@ -78,16 +80,16 @@ def run(args: argparse.Namespace) -> int:
             sim.replay = sim.command(plan.seconds) + " --workload" * args.workload
         sim.replay += f" --canary {args.canary}" if args.canary else ""
 
-    teller = Teller(plan.seconds, say) if sys.stderr.isatty() else None
+    progress = ProgressReporter(plan.seconds, write_status) if sys.stderr.isatty() else None
     try:
         with planted(args.canary):
-            begin = Workload if has_users else None
+            begin = Workload if has_workload else None
             to_end = args.scenario is None
-            outcome = play(plan, teller, before=prepare, begin=begin, to_end=to_end)
+            outcome = play(plan, progress, before=prepare, begin=begin, to_end=to_end)
     finally:
-        if teller is not None:
-            say("")
-    violations = [*outcome.violations, *leaked(args, outcome.simulation)]
+        if progress is not None:
+            write_status("")
+    violations = [*outcome.violations, *determinism_violations(args, outcome.simulation)]
     content = result(outcome, violations, perf_counter() - started)
     if args.output == "json":
         print(json.dumps(content))
@@ -96,13 +98,13 @@ def run(args: argparse.Namespace) -> int:
     return 1 if violations else 0
 
 
-def left_to_itself(args: argparse.Namespace) -> tuple[Plan, bool]:
-    """The plan of a cluster that only its canary disturbs, and whether its users write."""
-    bird = canary(args.canary) if args.canary else None
+def plan_from_flags(args: argparse.Namespace) -> tuple[Plan, bool]:
+    """Build a plan from the flags and the canary's steps, and return whether to add a workload."""
+    defect = canary(args.canary) if args.canary else None
     nodes = NODES if args.nodes is None else args.nodes
-    if bird is not None and how_many(nodes) < bird.nodes:
-        few = f"this run has {nodes}"
-        raise SimError(f"the canary {bird.name} needs at least {bird.nodes} nodes, {few}")
+    if defect is not None and how_many(nodes) < defect.nodes:
+        actual = f"this run has {nodes}"
+        raise SimError(f"the canary {defect.name} needs at least {defect.nodes} nodes, {actual}")
     given = {name: getattr(args, name) for name in ROWS}
     try:
         plan = Plan(
@@ -110,18 +112,19 @@ def left_to_itself(args: argparse.Namespace) -> tuple[Plan, bool]:
             seconds=SECONDS if args.seconds is None else args.seconds,
             seed=args.seed or 0,
             faults=Faults(**{name: value for name, value in given.items() if value is not None}),
-            steps=bird.steps if bird is not None else (),
+            steps=defect.steps if defect is not None else (),
         )
-    except PlanError as error:  # the flags are wrong, and no file
+    # The error is in the flags, so do not report it as an invalid plan file.
+    except PlanError as error:
         raise SimError(str(error)) from None
-    return plan, args.workload or (bird is not None and bird.workload)
+    return plan, args.workload or (defect is not None and defect.workload)
 
 
 def scenario(args: argparse.Namespace) -> Plan:
-    """The plan in a file, which sets everything; `--seed` may replace the seed."""
+    """Load the scenario file. Only the seed can be overridden on the command line."""
     for name in ("nodes", "seconds", "workload", *ROWS):
         if getattr(args, name) not in {None, False}:
-            raise SimError(f"--{name} and --scenario: the file says that; change it there")
+            raise SimError(f"cannot combine --{name} with --scenario; set it in the file")
     plan = load(Path(args.scenario)).plan
     return plan if args.seed is None else replace(plan, seed=args.seed)
 
@@ -129,17 +132,17 @@ def scenario(args: argparse.Namespace) -> Plan:
 def list_canaries(output: str) -> None:
     """Print every canary, with its defect and the invariant that it breaks."""
     if output == "json":
-        birds = [(name, bird.words, bird.invariant) for name, bird in CANARIES.items()]
-        told = [{"name": n, "defect": words, "invariant": i} for n, words, i in birds]
-        print(json.dumps({"canaries": told}))
+        defects = [(name, defect.words, defect.invariant) for name, defect in CANARIES.items()]
+        entries = [{"name": n, "defect": words, "invariant": i} for n, words, i in defects]
+        print(json.dumps({"canaries": entries}))
         return
     width = max(map(len, CANARIES))
-    for name, bird in CANARIES.items():
-        print(f"{name:{width}}  {bird.words} ({bird.invariant})")
+    for name, defect in CANARIES.items():
+        print(f"{name:{width}}  {defect.words} ({defect.invariant})")
 
 
-def leaked(args: argparse.Namespace, sim: Simulation) -> list[InvariantViolation]:
-    """The violation by a canary that breaks determinism: it shows only in other processes."""
+def determinism_violations(args: argparse.Namespace, sim: Simulation) -> list[InvariantViolation]:
+    """Detect a nondeterminism canary, which only shows when runs in separate processes differ."""
     if not args.canary or not canary(args.canary).leak:
         return []
     found = differences([Plan(nodes=len(sim.nodes), seconds=sim.now, seed=sim.seed)], args.canary)
@@ -157,31 +160,32 @@ def leaked(args: argparse.Namespace, sim: Simulation) -> list[InvariantViolation
     ]
 
 
-class Teller:
-    """Prints the progress of a run now and then."""
+class ProgressReporter:
+    """Reports the progress of a run periodically."""
 
-    def __init__(self, total: float, tell: Say) -> None:
+    def __init__(self, total: float, write: WriteStatus) -> None:
         self._total = total
-        self._tell = tell
+        self._write = write
         self._started = self._shown = perf_counter()
 
     def __call__(self, now: float) -> None:
-        """The virtual time is `now`."""
+        """Report the virtual time `now` if an update is due."""
         if perf_counter() - self._shown > REFRESH_SECONDS:
             self._shown = perf_counter()
             speed = now / (self._shown - self._started)
-            self._tell(f"{now:.1f} of {self._total:g} virtual seconds, {speed:,.1f} x real time")
+            self._write(f"{now:.1f} of {self._total:g} virtual seconds, {speed:,.1f} x real time")
 
 
-def say(text: str) -> None:
+def write_status(text: str) -> None:
     """Overwrite the last line of a terminal."""
     print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
 
 def result(outcome: Outcome, violations: list[InvariantViolation], wall: float) -> dict[str, Any]:
-    """The result as JSON data."""
+    """Return the result as JSON-compatible data."""
     sim = outcome.simulation
-    crashed = any(violation.__cause__ for violation in violations)  # then the nodes cannot be read
+    # Node state cannot be inspected after an unexpected exception.
+    crashed = any(violation.__cause__ for violation in violations)
     return {
         "trace_hash": sim.trace_hash,
         "violations": [violation.to_data() for violation in violations],
@@ -199,7 +203,7 @@ def result(outcome: Outcome, violations: list[InvariantViolation], wall: float) 
 
 
 def show_table(result: dict[str, Any]) -> None:
-    """Print a table."""
+    """Print `result` as a table."""
     agreed = "all members see each other and hold the same data"
     if 0 < len(result["core"]) < result["nodes"]:
         converged = f"yes: {', '.join(result['core'])} do, and the others were cut off for good"

@@ -12,37 +12,39 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from coterie.sim.analysis.timeline import failure as in_words
+from coterie.sim.analysis.timeline import failure as format_failure
 from coterie.sim.canaries import planted
-from coterie.sim.cli.run import REFRESH_SECONDS, say
+from coterie.sim.cli.run import REFRESH_SECONDS, write_status
 from coterie.sim.cli.sources import add_source, chosen
 from coterie.sim.errors import SimError
 from coterie.sim.plans.runner import play
 from coterie.sim.plans.saved_plans import FOLDER, Saved, toml
 from coterie.sim.search.shrink import BUDGET_SECONDS, Shrinker, judge
 
-WIDTH = 20
-"""Characters of the progress bar."""
+BAR_WIDTH_CHARS = 20
+"""Width of the progress bar, in characters."""
 
 
-def add(verbs: Any) -> None:
-    """Add the verb."""
-    shrink = verbs.add_parser("shrink", help="find the smallest plan that fails in the same way")
+def add(subparsers: Any) -> None:
+    """Register the `shrink` subcommand."""
+    shrink = subparsers.add_parser(
+        "shrink", help="find the smallest plan that fails in the same way"
+    )
     add_source(shrink)
-    text = f"limit on the real seconds (default {BUDGET_SECONDS:g})"
+    text = f"time limit in real seconds (default {BUDGET_SECONDS:g})"
     shrink.add_argument(
         "--budget", type=float, default=BUDGET_SECONDS, metavar="SECONDS", help=text
     )
-    shrink.add_argument("--out", metavar="FILE", help=f"where to save it (default in {FOLDER}/)")
+    shrink.add_argument("--out", metavar="FILE", help=f"output file (default in {FOLDER}/)")
     shrink.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
     """Shrink the plan, save it, and print it."""
     if not args.budget > 0:
-        raise SimError(f"--budget is a number of seconds above 0, not {args.budget}")
+        raise SimError(f"--budget must be a positive number of seconds, got {args.budget}")
     if args.out and Path(args.out).is_dir():
-        raise SimError(f"{args.out} cannot be written: it is a folder")
+        raise SimError(f"cannot write {args.out}: it is a directory")
     saved = chosen(args)
     with planted(saved.canary):
         failure = judge(saved.invariant)(saved.plan)
@@ -50,37 +52,43 @@ def run(args: argparse.Namespace) -> int:
             what = saved.invariant or "every invariant"
             print(f"coterie: {what} held: there is nothing to shrink", file=sys.stderr)
             return 1
-        tell = Bar().say if sys.stderr.isatty() else None
+        on_progress = Bar().update if sys.stderr.isatty() else None
         shrinker = Shrinker(
-            saved.plan, failure, judge(failure.invariant), budget=args.budget, say=tell
+            saved.plan,
+            failure,
+            judge(failure.invariant),
+            budget=args.budget,
+            on_progress=on_progress,
         )
         shrinker.shrink()
-        if tell is not None:
-            say("")
+        if on_progress is not None:
+            write_status("")
         result = Saved(shrinker.plan, failure.invariant, shrinker.failure.trace_hash, saved.canary)
         path = Path(args.out) if args.out else FOLDER / file_name(result)
-        trouble = ""
-        try:  # before printing: a closed pipe could end the process
+        save_error = ""
+        # Save before printing, because a closed pipe could terminate the process.
+        try:
             result.save(path)
         except OSError as error:
-            trouble = f"{path}: cannot be written ({error.strerror or error})"
+            save_error = f"{path}: cannot be written ({error.strerror or error})"
         show(saved, shrinker, result, path)
-        if trouble:
-            raise SimError(f"{trouble}; the plan is printed above")
+        if save_error:
+            raise SimError(f"{save_error}; the plan is printed above")
     return 0
 
 
 def file_name(result: Saved) -> str:
-    """A name with the canary, the invariant and the seed of the plan."""
-    invariant = re.sub(r"[^\w.-]+", "-", result.invariant).strip("-")  # of a crash: with a function
+    """Return a file name made of the canary, the invariant and the seed."""
+    # The invariant name of a crash includes a function name and punctuation.
+    invariant = re.sub(r"[^\w.-]+", "-", result.invariant).strip("-")
     parts = [result.canary, invariant, str(result.plan.seed)]
     return "-".join(part for part in parts if part) + ".json"
 
 
 def show(saved: Saved, shrinker: Shrinker, result: Saved, path: Path) -> None:
-    """Print the plan that is left, how it fails, and the command that replays it."""
+    """Print the shrunk plan, its violation and the replay command."""
     before, after = len(saved.plan.steps), len(result.plan.steps)
-    rest = "" if shrinker.complete else "; the time was over before all candidates were tried"
+    rest = "" if shrinker.complete else "; the budget ran out before all candidates were tried"
     print(
         f"# {before} steps became {after}, {saved.plan.nodes} nodes {result.plan.nodes}, "
         f"in {shrinker.tries} tries and {shrinker.seconds:.1f} s{rest}"
@@ -89,25 +97,25 @@ def show(saved: Saved, shrinker: Shrinker, result: Saved, path: Path) -> None:
     outcome = play(result.plan)
     for violation in outcome.violations:
         if violation.invariant == result.invariant:
-            print(f"# {in_words(violation, f'coterie sim replay {path}')}")
+            print(f"# {format_failure(violation, f'coterie sim replay {path}')}")
             break
 
 
 class Bar:
-    """A progress line on a terminal: the time used, the size of the plan, and the tries."""
+    """A terminal progress bar that shows the elapsed time, plan size and number of attempts."""
 
     def __init__(self) -> None:
         self._shown = 0.0
 
-    def say(self, shrinker: Shrinker) -> None:
-        """Update the line, at most once in `REFRESH_SECONDS`."""
+    def update(self, shrinker: Shrinker) -> None:
+        """Redraw the bar, at most once every `REFRESH_SECONDS`."""
         if perf_counter() - self._shown < REFRESH_SECONDS:
             return
         self._shown = perf_counter()
-        done = min(WIDTH, int(WIDTH * shrinker.seconds / shrinker.budget))
+        done = min(BAR_WIDTH_CHARS, int(BAR_WIDTH_CHARS * shrinker.seconds / shrinker.budget))
         text = (
-            f"[{'#' * done}{'.' * (WIDTH - done)}] {shrinker.seconds:.0f} of "
+            f"[{'#' * done}{'.' * (BAR_WIDTH_CHARS - done)}] {shrinker.seconds:.0f} of "
             f"{shrinker.budget:g} s, {len(shrinker.plan.steps)} steps, {shrinker.plan.nodes} "
             f"nodes, {shrinker.plan.seconds:g} virtual s, {shrinker.tries} tries"
         )
-        say(text)
+        write_status(text)

@@ -1,4 +1,4 @@
-"""The arguments by which a verb is told which run is meant: a seed or a file."""
+"""Shared arguments that select a run by seed or by plan file."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ def add_source(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that name one run."""
     which = parser.add_mutually_exclusive_group(required=True)
     which.add_argument("file", nargs="?", metavar="FILE", help="a saved plan, JSON or TOML")
-    which.add_argument("--seed", type=int, metavar="K", help="the plan that sweep draws from K")
+    which.add_argument("--seed", type=int, metavar="K", help="use the sweep plan for seed K")
     add_canary(parser)
 
 
 def add_canary(parser: argparse.ArgumentParser) -> None:
     """Add the argument that plants a defect."""
-    parser.add_argument("--canary", default="", metavar="NAME", help="plant this defect first")
+    parser.add_argument("--canary", default="", metavar="NAME", help="inject this known bug")
 
 
 def chosen(args: argparse.Namespace) -> Saved:
-    """The run that the arguments name; a canary of the command line wins over the file's."""
+    """Return the run selected by `args`. `--canary` overrides the canary in the file."""
     saved = load(Path(args.file)) if args.seed is None else Saved(draw(args.seed))
     if not args.canary:
         return saved
@@ -33,11 +33,11 @@ def chosen(args: argparse.Namespace) -> Saved:
 
 
 def named(word: str) -> Saved:
-    """The run that a word names: a number is a seed, anything else a file."""
+    """Return the run for `word`, which is a seed if numeric and a file name otherwise."""
     return Saved(draw(int(word))) if re.fullmatch(r"-?\d+", word) else load(Path(word))
 
 
 def source(args: argparse.Namespace, canary: str) -> str:
-    """The arguments that name the same run."""
+    """Return the command-line arguments that select the same run."""
     which = args.file if args.seed is None else f"--seed {args.seed}"
     return f"{which} --canary {canary}" if canary and args.seed is not None else str(which)

@@ -1,8 +1,8 @@
-"""`coterie sim sweep`: plays many random plans in many processes, until one breaks an invariant.
+"""`coterie sim sweep`: runs random plans in parallel until one violates an invariant.
 
-Exit codes: 0 when every invariant held, 1 when one was broken (with `--keep-going` after the last
-seed), 2 for invalid arguments, 3 when no Dask cluster answers. Ctrl-C stops the sweep and prints
-the results so far; the exit code is then 130 unless an invariant was broken.
+Exit codes: 0 if every invariant held, 1 on a violation (after the last seed with `--keep-going`), 2
+for invalid arguments, 3 if the Dask cluster is unreachable. Ctrl-C stops the sweep and prints the
+results so far; the exit code is then 130 unless there was a violation.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from textwrap import fill
 from time import perf_counter
 from typing import Any, TextIO
 
-from coterie.sim.cli.run import REFRESH_SECONDS, say
+from coterie.sim.cli.run import REFRESH_SECONDS, write_status
 from coterie.sim.errors import SimError
 from coterie.sim.invariants.catalog import WORDS
 from coterie.sim.plans.plan import VERSION
@@ -31,25 +31,25 @@ from coterie.sim.search.sweep import (
     UnreachableError,
     WorkersLostError,
     batches,
-    here,
-    there,
+    run_locally,
+    run_on_dask,
 )
 
 PROGRESS_SECONDS = 30.0
 """Real seconds between two lines of progress when the output is not a terminal."""
 
-SEEDS_MAX = 100_000_000
-"""Limit on the seeds of a sweep: more than any can play; their list fits into memory."""
+MAX_SWEEP_SEEDS = 100_000_000
+"""Maximum number of seeds: more than a sweep can run, but few enough to list in memory."""
 
-BEGINS = b'{"version": '
-"""The first bytes of each line in a file."""
+ROW_PREFIX = b'{"version": '
+"""The prefix of every line in a results file."""
 
 REPLAY = "coterie sim replay --seed"
 
 
-def add(verbs: Any) -> None:
-    """Add the verb."""
-    parser = verbs.add_parser("sweep", help="play many random plans until one breaks something")
+def add(subparsers: Any) -> None:
+    """Register the `sweep` subcommand."""
+    parser = subparsers.add_parser("sweep", help="run random plans until an invariant fails")
     parser.add_argument("--seeds", required=True, metavar="A:B", help="the seeds from A to B - 1")
     text = "processes (default: one per core)"
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help=text)
@@ -60,28 +60,30 @@ def add(verbs: Any) -> None:
     parser.add_argument("--keep-going", action="store_true", help="do not stop at a violation")
     text = "stop after this time, when the next batch of seeds ends"
     parser.add_argument("--wall-seconds", type=float, default=inf, metavar="N", help=text)
-    text = "use the workers of this Dask cluster, or of a `local` one"
+    text = "run on this Dask cluster (`local` starts one)"
     parser.add_argument("--dask", metavar="ADDRESS", help=text)
     parser.add_argument("-o", dest="output", default="table", choices=["table", "json"])
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Play the plans, and report violations."""
+    """Run the sweep and report violations."""
     try:
-        seeds, sweep = asked(args), Sweep(args.keep_going, args.wall_seconds)
+        seeds, sweep = parse_seeds(args), Sweep(args.keep_going, args.wall_seconds)
         if args.out and args.resume:
             sweep.resume(Path(args.out))
         rest = [seed for seed in seeds if seed not in sweep.known]
         work = batches(rest, args.jobs)
-        with opened(args) as out:
+        with open_results(args) as out:
             if args.dask is not None:
-                source = there(work, args.dask, args.jobs, go_on=args.keep_going)
+                source = run_on_dask(work, args.dask, args.jobs, keep_going=args.keep_going)
             else:
-                source = here(work, args.jobs, go_on=args.keep_going)
+                source = run_locally(work, args.jobs, keep_going=args.keep_going)
             sweep.follow(source, out, len(rest), tty=sys.stderr.isatty())
     except UnreachableError as error:
-        print(f"coterie: {error}; try: its scheduler's address, tcp://HOST:8786", file=sys.stderr)
+        print(
+            f"coterie: {error}; try: pass its scheduler's address, tcp://HOST:8786", file=sys.stderr
+        )
         return 3
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] not in {"dask", "distributed"}:
@@ -100,27 +102,27 @@ def run(args: argparse.Namespace) -> int:
     return 1 if sweep.failures else 0
 
 
-def asked(args: argparse.Namespace) -> range:
-    """The seeds; `SimError` for invalid arguments."""
+def parse_seeds(args: argparse.Namespace) -> range:
+    """Validate the arguments and return the seed range. Raise `SimError` if they are invalid."""
     match = re.fullmatch(r"(-?\d+):(-?\d+)", args.seeds)
     if match is None:
-        raise SimError(f"--seeds is A:B, for the seeds from A to B - 1, not {args.seeds!r}")
+        raise SimError(f"--seeds must be A:B (the seeds from A to B - 1), got {args.seeds!r}")
     seeds = range(int(match[1]), int(match[2]))
     if not seeds:
         raise SimError(f"--seeds {args.seeds}: the range is empty")
-    if seeds[-1] - seeds[0] >= SEEDS_MAX:
-        raise SimError(f"--seeds {args.seeds}: more than {SEEDS_MAX:,} seeds")
+    if seeds[-1] - seeds[0] >= MAX_SWEEP_SEEDS:
+        raise SimError(f"--seeds {args.seeds}: more than {MAX_SWEEP_SEEDS:,} seeds")
     if args.jobs < 1:
-        raise SimError(f"--jobs is a number of processes, 1 or more, not {args.jobs}")
+        raise SimError(f"--jobs must be at least 1, got {args.jobs}")
     if not args.wall_seconds > 0:
-        raise SimError(f"--wall-seconds must be above 0, not {args.wall_seconds:g}")
+        raise SimError(f"--wall-seconds must be positive, got {args.wall_seconds:g}")
     if args.resume and not args.out:
-        raise SimError("--resume continues a file: name it with --out")
+        raise SimError("--resume requires --out")
     return seeds
 
 
-def opened(args: argparse.Namespace) -> TextIO:
-    """Open the file for the results; the null device when none was named."""
+def open_results(args: argparse.Namespace) -> TextIO:
+    """Open the results file, or the null device if `--out` was not given."""
     name = args.out or os.devnull
     try:
         return Path(name).open("a" if args.resume else "w", encoding="utf-8")
@@ -129,11 +131,11 @@ def opened(args: argparse.Namespace) -> TextIO:
 
 
 class Sweep:
-    """The results so far."""
+    """The accumulated results of a sweep."""
 
-    def __init__(self, go_on: bool, wall_max: float = inf) -> None:
-        self.go_on = go_on
-        self.wall_max = wall_max
+    def __init__(self, keep_going: bool, max_wall_seconds: float = inf) -> None:
+        self.keep_going = keep_going
+        self.max_wall_seconds = max_wall_seconds
         self.known: set[int] = set()
         """The seeds that have a result."""
         self.failures: list[Row] = []
@@ -141,16 +143,17 @@ class Sweep:
         self.checks: Counter[str] = Counter()
         """How often each invariant was checked."""
         self.exemptions: Counter[str] = Counter()
-        """How often each exception in the guarantees applied."""
+        """How often each exemption from an invariant applied."""
         self.interrupted = False
         self.wall = 0.0
-        """Real seconds, without those of earlier sweeps in a resumed file."""
+        """Elapsed real seconds, excluding earlier sweeps in a resumed file."""
         self.virtual = 0.0
         self._messages = 0
-        self._played = 0  # without the seeds in a resumed file
+        # Seeds loaded from a resumed file are not counted.
+        self._completed = 0
 
     def resume(self, path: Path) -> None:
-        """Read the results in a file; `SimError` if a sweep did not write it."""
+        """Load earlier results from `path`. Raise `SimError` if it is not a results file."""
         if not path.exists():
             return
         try:
@@ -158,8 +161,8 @@ class Sweep:
         except OSError as error:
             raise SimError(f"{path}: cannot be read ({error.strerror or error})") from None
         *lines, last = data.split(b"\n")
-        half = is_half(last)
-        for number, line in enumerate([*lines, last] if last and not half else lines, 1):
+        truncated = is_truncated(last)
+        for number, line in enumerate([*lines, last] if last and not truncated else lines, 1):
             try:
                 row = json.loads(line)
                 version, _, _ = row["version"], row["seed"] + 0, row["verdict"]
@@ -168,7 +171,7 @@ class Sweep:
             if version != VERSION:
                 raise SimError(f"{path}: line {number} is of version {version}, this is {VERSION}")
             self.count(row)
-        if half:
+        if truncated:
             os.truncate(path, len(data) - len(last))
         elif last:
             with path.open("ab") as file:
@@ -186,19 +189,19 @@ class Sweep:
             self.failures.append(row)
 
     def follow(self, source: Rows, out: TextIO, total: int, *, tty: bool) -> None:
-        """Collect results until all have come, one failed, or the time is up."""
+        """Collect results until the sweep completes, a seed fails or time runs out."""
         began = shown = perf_counter()
-        write = say if tty else lambda text: print(text, file=sys.stderr)
+        write = write_status if tty else lambda text: print(text, file=sys.stderr)
         try:
             with closing(source):
                 for rows in source:
                     for row in rows:
                         self.count(row)
-                        self._played += 1
+                        self._completed += 1
                         out.write(json.dumps(row) + "\n")
                     out.flush()
-                    enough = perf_counter() - began > self.wall_max
-                    if enough or (self.failures and not self.go_on):
+                    timed_out = perf_counter() - began > self.max_wall_seconds
+                    if timed_out or (self.failures and not self.keep_going):
                         break
                     if perf_counter() - shown > (REFRESH_SECONDS if tty else PROGRESS_SECONDS):
                         shown = perf_counter()
@@ -211,16 +214,15 @@ class Sweep:
                 write("")
 
     def progress(self, total: int, wall: float) -> str:
-        """A line of progress: seeds done, speed, violations, and the time left."""
-        rate = self._played / wall
-        left = (total - self._played) / rate if rate else 0.0
+        """Format the seeds completed, throughput, violations and estimated time remaining."""
+        rate = self._completed / wall
+        left = (total - self._completed) / rate if rate else 0.0
         found = f"{len(self.failures)} violated" if self.failures else "none violated"
-        return (
-            f"{self._played:,} of {total:,} seeds, {rate:.1f} a second, {found}, {left:.0f} s left"
-        )
+        done = f"{self._completed:,} of {total:,} seeds"
+        return f"{done}, {rate:.1f} a second, {found}, {left:.0f} s left"
 
     def result(self) -> dict[str, Any]:
-        """The summary, as JSON data."""
+        """Return the summary as JSON-compatible data."""
         return {
             "seeds": len(self.known),
             "failures": sorted(self.failures, key=lambda row: int(row["seed"])),
@@ -231,22 +233,22 @@ class Sweep:
             "messages": self._messages,
             "virtual_seconds": round(self.virtual, 3),
             "wall_seconds": round(self.wall, 3),
-            "seeds_per_second": round(self._played / self.wall, 1) if self.wall else 0.0,
+            "seeds_per_second": round(self._completed / self.wall, 1) if self.wall else 0.0,
             "interrupted": self.interrupted,
         }
 
 
-def is_half(line: bytes) -> bool:
-    """Whether this is the beginning of a result: a killed sweep can leave an incomplete line."""
+def is_truncated(line: bytes) -> bool:
+    """Return whether `line` is a truncated result, which a killed sweep can leave behind."""
     try:
         json.loads(line)
     except ValueError:
-        return line[: len(BEGINS)] == BEGINS[: len(line)]
+        return line[: len(ROW_PREFIX)] == ROW_PREFIX[: len(line)]
     return False
 
 
 def failure(row: Row) -> str:
-    """A violation in one line: the invariant, node, time and details, and how to replay it."""
+    """Format a failed seed and its replay command on one line."""
     where = f" at {row['node']}, {row['time']:.3f} s" if "node" in row else ""
     seen = f"{row['words']}; seen: {row['detail']}"
     return f"{row['invariant']} is broken{where}: {seen}; replay: {REPLAY} {row['seed']}"

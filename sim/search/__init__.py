@@ -1,1 +1,1 @@
-"""Random plans, sweeps over many seeds, and the smallest plan that still fails."""
+"""Random plan generation, seed sweeps and shrinking of failing plans."""

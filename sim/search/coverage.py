@@ -1,9 +1,9 @@
-"""Coverage marks: what a sweep has to reach, because it proves nothing about situations it never
-had.
+"""Coverage marks: the situations that a sweep must reach for its result to be meaningful.
 
-A mark is the name of a situation in a run, with a count. Most are counted during the run: each
-action that had an effect, and each fault of a datagram, a disk or a process. The marks below are
-derived from the events at the members, because the consequence of a fault says more than the fault.
+A mark is a named situation with a count. Most marks are counted during the run: every action that
+took effect, and every datagram, disk or process fault. The marks defined here are derived from the
+members' events, because the consequence of a fault is better evidence of coverage than the fault
+itself.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ BEFELL = (
     *(row.mark for row in ROWS.values() if row.mark),
     *("cut", "rotten", "inbox full", "writes lost"),
 )
-"""The faults that datagrams, disks and processes have to meet."""
+"""The datagram, disk and process faults that a sweep must trigger."""
 
-ACTED = tuple(name for name, action in ACTIONS.items() if action.drawn)
-"""The actions that have to have an effect."""
+REQUIRED_ACTIONS = tuple(name for name, action in ACTIONS.items() if action.drawn)
+"""The actions that must take effect in a sweep."""
 
 REFUTED = "a suspicion was refuted"
 RETURNED = "a failed member came back"
@@ -35,7 +35,7 @@ DIFFERED = "a partition healed with differing data"
 CAUGHT_UP = "what was missed in a partition was pulled"
 REFUSED = "a datagram was refused"
 STOPPED = "a node stopped over its disk"
-SPOKEN = {
+MESSAGING_MARKS = {
     "in parts": "a large broadcast arrived",
     "repaired": "a broadcast was repaired",
     "lost": "a broadcast was told as lost",
@@ -43,54 +43,69 @@ SPOKEN = {
     "late answers": "an answer came too late",
     "relayed": "an answer went through others",
 }
-"""The marks of broadcasts and queries, by the names of a member's own counters."""
+"""The marks for broadcasts and queries, keyed by the name of the member's counter."""
 
-STORY = (REFUTED, RETURNED, REJOINED, DIFFERED, CAUGHT_UP, REFUSED, STOPPED, *SPOKEN.values())
-"""The consequences that have to occur."""
+CONSEQUENCE_MARKS = (
+    REFUTED,
+    RETURNED,
+    REJOINED,
+    DIFFERED,
+    CAUGHT_UP,
+    REFUSED,
+    STOPPED,
+    *MESSAGING_MARKS.values(),
+)
+"""The consequences of faults that a sweep must observe."""
 
-SOMETIMES = (*(f"did {name}" for name in ACTED), *BEFELL, *STORY, "settled", "nothing went wrong")
+SOMETIMES = (
+    *(f"did {name}" for name in REQUIRED_ACTIONS),
+    *BEFELL,
+    *CONSEQUENCE_MARKS,
+    "settled",
+    "nothing went wrong",
+)
 """The marks that a sweep has to reach."""
 
 
 class Marks:
-    """The marks of one run: `begin` is for `play`, and `of` for what it returned."""
+    """Collects the coverage marks of a run. Pass `begin` to `play`, and the outcome to `of`."""
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         self._differed = 0
 
     def begin(self, sim: Simulation) -> None:
-        """Check whether the members differ whenever a cut is healed. This leaves no trace."""
+        """Schedule a check for divergent data at each heal. The checks do not affect the trace."""
         for step in self._plan.steps:
             if step.do in {"mend", "heal"}:
-                sim.at(step.at, partial(self._look, step))
+                sim.at(step.at, partial(self._check_divergence, step))
 
     def of(self, outcome: Outcome) -> dict[str, int]:
-        """Every mark that the run reached, with its count, in the order of the names."""
+        """Return the count of every mark that the run reached, sorted by name."""
         sim = outcome.simulation
         marks = Counter({f"did {name}": count for name, count in outcome.marks.items()})
         marks["settled"] = marks.pop("did settled", 0)
         marks.update(sim.befell)
-        marks.update(told(sim))
+        marks.update(member_marks(sim))
         marks[DIFFERED] = self._differed
         marks[CAUGHT_UP] = int(self._differed > 0 and marks["settled"] > 0)
         marks[STOPPED] = sum(bool(host.trouble) for host in sim._world.hosts)
-        marks["nothing went wrong"] = int(calm(self._plan))
+        marks["nothing went wrong"] = int(is_fault_free(self._plan))
         return {name: marks[name] for name in sorted(marks) if marks[name]}
 
-    def _look(self, step: Step, sim: Simulation) -> None:
+    def _check_divergence(self, step: Step, sim: Simulation) -> None:
         if step.do == "heal" or step.arguments["name"] in sim.cuts:
             digests = {node.digest() for node in sim.nodes if node.running}
             self._differed += len(digests) > 1
 
 
-def calm(plan: Plan) -> bool:
-    """Whether a plan has no fault."""
+def is_fault_free(plan: Plan) -> bool:
+    """Return whether `plan` is free of faults."""
     return plan.faults == Faults() and not any(step.action().fault for step in plan.steps)
 
 
-def told(sim: Simulation) -> Counter[str]:
-    """The marks in the events, the refusals and the user events of the members."""
+def member_marks(sim: Simulation) -> Counter[str]:
+    """Count the marks derived from membership events, dropped datagrams and user events."""
     marks: Counter[str] = Counter()
     before: dict[tuple[str, str], type] = {}
     for _, node, event in sim.events:
@@ -105,10 +120,10 @@ def told(sim: Simulation) -> Counter[str]:
             dropped = host.peer.statistics().dropped
             marks[REFUSED] += sum(dropped.values()) - dropped.get("refusal unknown", 0)
             users = host.peer.user_counts()
-            marks.update({mark: users.get(name, 0) for name, mark in SPOKEN.items()})
+            marks.update({mark: users.get(name, 0) for name, mark in MESSAGING_MARKS.items()})
     return marks
 
 
 def missing(marks: Mapping[str, int]) -> list[str]:
-    """The marks that a sweep has to reach and did not."""
+    """Return the required marks that are absent from `marks`."""
     return [name for name in SOMETIMES if not marks.get(name)]

@@ -1,9 +1,10 @@
-"""The fault classes of random plans, by name.
+"""The fault classes used in random plans.
 
-There are two kinds: *weather*, faults of the network for the whole run, and *episodes*, which begin
-and end. A class draws its own intensity; `swarm.py` decides which classes a plan has.
+Background faults (`WEATHER`) affect the network for the entire run, while fault episodes
+(`EPISODES`) have a start and an end. Each class picks its own intensity, and `swarm.py` decides
+which classes a plan includes.
 
-The names and the order of the classes decide what a seed draws, so a new one goes to the end.
+The names and order of the classes determine the plan for a seed, so add new classes at the end.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from coterie.sim.environment.byzantine import LIES
 from coterie.sim.partitions import SHAPES
 from coterie.sim.plans.distributions import between, chance
 
-Did = tuple[str, dict[str, Any]]
-"""An action by its name, with its arguments."""
+ActionCall = tuple[str, dict[str, Any]]
+"""An action name and its arguments."""
 
-Episode = tuple[list[Did], list[Did]]
-"""The actions at its begin, and at its end."""
+Episode = tuple[list[ActionCall], list[ActionCall]]
+"""The actions that start an episode, and the actions that end it."""
 
-# Weather.
+# Background faults.
 
 WEATHER: dict[str, Callable[[Random], dict[str, float]]] = {
     "loss": lambda random: {"loss": chance(random)},
@@ -55,195 +56,202 @@ WEATHER: dict[str, Callable[[Random], dict[str, float]]] = {
     "replays": lambda random: {"replay": chance(random, 0.01, 0.5)},
     "distance": lambda random: {"delay": chance(random, 0.05, 0.4)},
 }
-"""Each class of faults of the network draws fields of `Faults`."""
+"""For each background fault class, a function that generates `Faults` fields."""
 
 
-# Episodes of nodes.
+# Node faults.
 
 
-class Scene(NamedTuple):
-    """What an episode is drawn from."""
+class FaultContext(NamedTuple):
+    """The inputs for generating a fault episode."""
 
     random: Random
     """The random stream of this episode."""
     names: Sequence[str]
-    """The nodes."""
+    """The names of all nodes."""
     tag: str
-    """A name that no other episode has, for a cut or a snapshot."""
+    """A name unique to this episode, used for cuts and snapshots."""
 
     def node(self) -> str:
-        """A random node."""
+        """Return a random node name."""
         return self.random.choice(self.names)
 
 
-def crash(scene: Scene) -> Episode:
-    """A process crashes and is started again."""
-    node = scene.node()
+def crash(context: FaultContext) -> Episode:
+    """Crash a process and restart it."""
+    node = context.node()
     return [("crash", {"node": node})], [("restart", {"node": node})]
 
 
-def power(scene: Scene) -> Episode:
-    """A host, or every host, loses power, and with it the writes that were not synced."""
-    nodes = list(scene.names) if scene.random.random() < 0.1 else [scene.node()]
-    down: list[Did] = [("crash", {"node": node, "power": True}) for node in nodes]
+def power(context: FaultContext) -> Episode:
+    """Cut the power to one host or all hosts, losing unsynced writes."""
+    nodes = list(context.names) if context.random.random() < 0.1 else [context.node()]
+    down: list[ActionCall] = [("crash", {"node": node, "power": True}) for node in nodes]
     return down, [("restart", {"node": node}) for node in nodes]
 
 
-def wipe(scene: Scene) -> Episode:
-    """A host comes back with an empty disk."""
-    node = scene.node()
-    begin: list[Did] = [("crash", {"node": node, "power": True})]
+def wipe(context: FaultContext) -> Episode:
+    """Restart a host with an empty disk."""
+    node = context.node()
+    begin: list[ActionCall] = [("crash", {"node": node, "power": True})]
     return begin, [("restart", {"node": node, "lose_disk": True})]
 
 
-def rollback(scene: Scene) -> Episode:
-    """A host comes back with an old snapshot of its disk."""
-    node = scene.node()
-    begin: list[Did] = [("snapshot", {"node": node, "name": scene.tag})]
+def rollback(context: FaultContext) -> Episode:
+    """Restart a host from an old disk snapshot."""
+    node = context.node()
+    begin: list[ActionCall] = [("snapshot", {"node": node, "name": context.tag})]
     return begin, [
         ("crash", {"node": node, "power": True}),
-        ("restart", {"node": node, "snapshot": scene.tag}),
+        ("restart", {"node": node, "snapshot": context.tag}),
     ]
 
 
-def clone(scene: Scene) -> Episode:
-    """A host comes back with a copy of another host's disk."""
-    node, other = scene.random.sample(scene.names, 2)
+def clone(context: FaultContext) -> Episode:
+    """Restart a host with a copy of another host's disk."""
+    node, other = context.random.sample(context.names, 2)
     return [("crash", {"node": node})], [("restart", {"node": node, "clone": other})]
 
 
-def leave(scene: Scene) -> Episode:
-    """A member leaves and comes back."""
-    node = scene.node()
+def leave(context: FaultContext) -> Episode:
+    """Make a member leave and rejoin."""
+    node = context.node()
     return [("leave", {"node": node})], [("restart", {"node": node})]
 
 
-def pause(scene: Scene) -> Episode:
-    """A process is paused."""
-    node = scene.node()
+def pause(context: FaultContext) -> Episode:
+    """Pause a process and resume it."""
+    node = context.node()
     return [("pause", {"node": node})], [("resume", {"node": node})]
 
 
-def slow(scene: Scene) -> Episode:
-    """A process needs long for every event, and its socket overflows."""
-    node, takes = scene.node(), chance(scene.random, 0.001, 0.5)
-    inbox = scene.random.choice([4, 64, 256])
-    begin: list[Did] = [("slow", {"node": node, "seconds": takes, "inbox": inbox})]
+def slow(context: FaultContext) -> Episode:
+    """Slow down a process so that its receive buffer overflows."""
+    node, delay = context.node(), chance(context.random, 0.001, 0.5)
+    inbox = context.random.choice([4, 64, 256])
+    begin: list[ActionCall] = [("slow", {"node": node, "seconds": delay, "inbox": inbox})]
     return begin, [("slow", {"node": node, "seconds": 0.0})]
 
 
-def wall(scene: Scene) -> Episode:
-    """A wall clock is wrong, by milliseconds or by months, and is then corrected."""
-    node, by = scene.node(), chance(scene.random, 0.001, 1e7) * scene.random.choice([1, -1])
+def wall(context: FaultContext) -> Episode:
+    """Offset a wall clock by anything from milliseconds to months, then correct it."""
+    node, by = context.node(), chance(context.random, 0.001, 1e7) * context.random.choice([1, -1])
     return [("jump", {"node": node, "seconds": by})], [("jump", {"node": node, "seconds": -by})]
 
 
-def drift(scene: Scene) -> Episode:
-    """The clocks of a machine run too fast or too slow."""
-    node, rate = scene.node(), chance(scene.random, 0.0001, 0.1) * scene.random.choice([1, -1])
+def drift(context: FaultContext) -> Episode:
+    """Make a host's clocks run fast or slow."""
+    node, rate = (
+        context.node(),
+        chance(context.random, 0.0001, 0.1) * context.random.choice([1, -1]),
+    )
     return [("drift", {"node": node, "rate": rate})], [("drift", {"node": node, "rate": 0.0})]
 
 
-def sleep(scene: Scene) -> Episode:
-    """A machine wakes from a suspension that it did not notice."""
-    node, by = scene.node(), chance(scene.random, 0.1, 1e4)
+def sleep(context: FaultContext) -> Episode:
+    """Advance both clocks of a host, as after an undetected suspend."""
+    node, by = context.node(), chance(context.random, 0.1, 1e4)
     return [("jump", {"node": node, "seconds": by, "monotonic": True})], []
 
 
-def liar(scene: Scene) -> Episode:
-    """A member lies about another, in its own name or in that of a third."""
-    node, about, third = scene.random.sample(scene.names, 3)
-    what, accuser = scene.random.choice([*LIES]), scene.random.choice([node, third])
+def liar(context: FaultContext) -> Episode:
+    """Make a member lie about another, in its own name or in a third member's name."""
+    node, about, third = context.random.sample(context.names, 3)
+    what, accuser = context.random.choice([*LIES]), context.random.choice([node, third])
     return [("lie", {"node": node, "what": what, "about": about, "accuser": accuser})], []
 
 
-def nat(scene: Scene) -> Episode:
-    """A member can be answered but not called, until its port is forwarded again."""
-    node = scene.node()
+def nat(context: FaultContext) -> Episode:
+    """Put a member behind a NAT that passes only replies, then restore port forwarding."""
+    node = context.node()
     return [("rebind", {"node": node, "forwarded": False})], [("rebind", {"node": node})]
 
 
-def bad_disk(scene: Scene) -> Episode:
-    """A disk syncs late, fails to sync, or is full; its process may end because of that."""
-    node = scene.node()
-    health: dict[str, float] = scene.random.choice(
+def bad_disk(context: FaultContext) -> Episode:
+    """Make a disk slow, faulty or full, which may terminate its process."""
+    node = context.node()
+    health: dict[str, float] = context.random.choice(
         [
-            {"sync": chance(scene.random, 0.5, 5.0)},
-            {"torn": chance(scene.random, 0.1, 0.9)},
-            {"error": chance(scene.random, 0.005, 0.5)},
-            {"capacity": scene.random.randint(200, 5000)},
+            {"sync": chance(context.random, 0.5, 5.0)},
+            {"torn": chance(context.random, 0.1, 0.9)},
+            {"error": chance(context.random, 0.005, 0.5)},
+            {"capacity": context.random.randint(200, 5000)},
         ]
     )
-    begin: list[Did] = [("disk", {"node": node, **health})]
+    begin: list[ActionCall] = [("disk", {"node": node, **health})]
     return begin, [("disk", {"node": node}), ("restart", {"node": node})]
 
 
-def rot(scene: Scene) -> Episode:
-    """Records on a disk rot, and the next process reads them."""
-    node = scene.node()
-    begin: list[Did] = [("rot", {"node": node, "records": scene.random.randint(1, 3)})]
+def rot(context: FaultContext) -> Episode:
+    """Corrupt records on a disk, then restart the process so that it reads them."""
+    node = context.node()
+    begin: list[ActionCall] = [("rot", {"node": node, "records": context.random.randint(1, 3)})]
     return begin, [("crash", {"node": node}), ("restart", {"node": node})]
 
 
-def damaged_memory(scene: Scene) -> Episode:
-    """Draw a process that loses an entry from its memory."""
-    entry = {"name": "settings", "key": scene.tag}
-    put = {"node": scene.node(), **entry, "value": scene.tag}
-    return [("put", put)], [("damage", {"node": scene.node(), **entry})]
+def damaged_memory(context: FaultContext) -> Episode:
+    """Drop an entry from the memory of a process."""
+    entry = {"name": "settings", "key": context.tag}
+    put = {"node": context.node(), **entry, "value": context.tag}
+    return [("put", put)], [("damage", {"node": context.node(), **entry})]
 
 
-def all_but_one(scene: Scene) -> Episode:
-    """All processes but one crash together, and are started again."""
-    rest = scene.random.sample(scene.names, len(scene.names) - 1)
+def all_but_one(context: FaultContext) -> Episode:
+    """Crash all processes but one simultaneously, then restart them."""
+    rest = context.random.sample(context.names, len(context.names) - 1)
     return [("crash", {"node": node}) for node in rest], [
         ("restart", {"node": node}) for node in rest
     ]
 
 
-# Episodes of the network.
+# Network faults.
 
 
-def partition(scene: Scene) -> Episode:
-    """Some nodes do not reach others, both ways."""
-    shape = scene.random.choice(["halves", "isolate", "bridge", "ring"])
-    return _cut(scene, shape)
+def partition(context: FaultContext) -> Episode:
+    """Partition the network in both directions."""
+    shape = context.random.choice(["halves", "isolate", "bridge", "ring"])
+    return _cut(context, shape)
 
 
-def rejecting_firewall(scene: Scene) -> Episode:
-    """Draw a partition by a firewall that rejects datagrams, as a host without the process does."""
-    ((do, given),), end = partition(scene)
+def rejecting_firewall(context: FaultContext) -> Episode:
+    """Partition the network with a firewall that responds with port unreachable."""
+    ((do, given),), end = partition(context)
     return [(do, given | {"refuses": True})], end
 
 
-def one_way(scene: Scene) -> Episode:
-    """One node hears the others and is not heard, or the other way round."""
-    return _cut(scene, scene.random.choice(["mute", "deaf"]))
+def one_way(context: FaultContext) -> Episode:
+    """Block either the inbound or the outbound traffic of a node."""
+    return _cut(context, context.random.choice(["mute", "deaf"]))
 
 
-def flapping(scene: Scene) -> Episode:
-    """A partition that comes and goes."""
-    return _cut(scene, scene.random.choice(list(SHAPES)), flap=chance(scene.random, 0.1, 5.0))
+def flapping(context: FaultContext) -> Episode:
+    """Create a partition that repeatedly starts and heals."""
+    return _cut(context, context.random.choice(list(SHAPES)), flap=chance(context.random, 0.1, 5.0))
 
 
-def grudge(scene: Scene) -> Episode:
-    """Random ways are cut."""
-    pairs = [[a, b] for a in scene.names for b in scene.names if a != b]
-    cut = scene.random.sample(pairs, scene.random.randint(1, len(pairs) // 2))
-    return [("cut", {"name": scene.tag, "pairs": cut})], [("mend", {"name": scene.tag})]
+def grudge(context: FaultContext) -> Episode:
+    """Cut a random set of directed links."""
+    pairs = [[a, b] for a in context.names for b in context.names if a != b]
+    cut = context.random.sample(pairs, context.random.randint(1, len(pairs) // 2))
+    return [("cut", {"name": context.tag, "pairs": cut})], [("mend", {"name": context.tag})]
 
 
-def bad_link(scene: Scene) -> Episode:
-    """One direction between two nodes is bad."""
-    a, b = scene.random.sample(scene.names, 2)
-    kind = scene.random.choice(["loss", "delay"])
-    worse = chance(scene.random, 0.1, 1.0) if kind == "loss" else chance(scene.random, 0.01, 2.0)
+def bad_link(context: FaultContext) -> Episode:
+    """Add loss or latency to one directed link."""
+    a, b = context.random.sample(context.names, 2)
+    kind = context.random.choice(["loss", "delay"])
+    worse = (
+        chance(context.random, 0.1, 1.0) if kind == "loss" else chance(context.random, 0.01, 2.0)
+    )
     return [("link", {"a": a, "b": b, kind: worse})], [("link", {"a": a, "b": b})]
 
 
-def moved_volumes(scene: Scene) -> Episode:
-    """Two hosts come back with the disks of each other."""
-    a, b = scene.random.sample(scene.names, 2)
-    down: list[Did] = [(scene.random.choice(["crash", "leave"]), {"node": node}) for node in (a, b)]
+def moved_volumes(context: FaultContext) -> Episode:
+    """Restart two hosts with their disks swapped."""
+    a, b = context.random.sample(context.names, 2)
+    down: list[ActionCall] = [
+        (context.random.choice(["crash", "leave"]), {"node": node}) for node in (a, b)
+    ]
     return down, [
         ("swap", {"a": a, "b": b}),
         ("restart", {"node": a}),
@@ -251,48 +259,52 @@ def moved_volumes(scene: Scene) -> Episode:
     ]
 
 
-# Episodes of operators.
+# Operator actions.
 
 
-def further_secret(scene: Scene) -> Episode:
-    """A secret is added, and this or the first one is removed."""
-    node, gone = scene.node(), scene.random.choice([scene.tag, FIRST])
-    begin: list[Did] = [("add_secret", {"node": node, "secret": scene.tag})]
+def further_secret(context: FaultContext) -> Episode:
+    """Add a secret, then remove either the new secret or the original."""
+    node, gone = context.node(), context.random.choice([context.tag, FIRST])
+    begin: list[ActionCall] = [("add_secret", {"node": node, "secret": context.tag})]
     return begin, [("remove_secret", {"node": node, "secret": gone})]
 
 
-def expulsion(scene: Scene) -> Episode:
-    """A member is expelled, in half of the cases while the cluster is cut in two; then another
-    operator may expel one on the other side, or add a secret there. Most nodes are never expelled.
+def expulsion(context: FaultContext) -> Episode:
+    """Expel a member, in half of the cases during a partition.
+
+    During a partition, an operator on the other side also expels a member or adds a secret. Only a
+    minority of the nodes is eligible for expulsion.
     """
-    thieves = scene.names[len(scene.names) // 2 + 1 :]
-    who = scene.random.choice(thieves)
-    node, other = scene.random.sample([name for name in scene.names if name != who], 2)
-    begin: list[Did] = [("expel", {"node": node, "who": who, "secret": scene.tag})]
-    if scene.random.random() < 0.5:
+    eligible = context.names[len(context.names) // 2 + 1 :]
+    who = context.random.choice(eligible)
+    node, other = context.random.sample([name for name in context.names if name != who], 2)
+    begin: list[ActionCall] = [("expel", {"node": node, "who": who, "secret": context.tag})]
+    if context.random.random() < 0.5:
         return begin, []
-    rest = [name for name in scene.names if name not in (node, other)]
-    scene.random.shuffle(rest)
-    half = len(scene.names) // 2
+    rest = [name for name in context.names if name not in (node, other)]
+    context.random.shuffle(rest)
+    half = len(context.names) // 2
     order = [node, *rest[: half - 1], other, *rest[half - 1 :]]
-    cut: Did = ("sever", {"name": scene.tag, "shape": "halves", "nodes": order})
-    there: dict[str, Any] = {"node": other, "secret": f"{scene.tag} there"}
-    whom = scene.random.choice(thieves)
-    if whom == other or scene.random.random() < 0.5:
-        begin = [cut, *begin, ("add_secret", there)]
+    cut: ActionCall = ("sever", {"name": context.tag, "shape": "halves", "nodes": order})
+    other_side: dict[str, Any] = {"node": other, "secret": f"{context.tag} there"}
+    second_target = context.random.choice(eligible)
+    if second_target == other or context.random.random() < 0.5:
+        begin = [cut, *begin, ("add_secret", other_side)]
     else:
-        begin = [cut, *begin, ("expel", there | {"who": whom})]
-    return begin, [("mend", {"name": scene.tag})]
+        begin = [cut, *begin, ("expel", other_side | {"who": second_target})]
+    return begin, [("mend", {"name": context.tag})]
 
 
-def _cut(scene: Scene, shape: str, flap: float = 0.0) -> Episode:
-    order = scene.random.sample(scene.names, len(scene.names))
-    often = {"flap": flap} if flap else {}
-    begin: list[Did] = [("sever", {"name": scene.tag, "shape": shape, "nodes": order, **often})]
-    return begin, [("mend", {"name": scene.tag})]
+def _cut(context: FaultContext, shape: str, flap: float = 0.0) -> Episode:
+    order = context.random.sample(context.names, len(context.names))
+    flap_arguments = {"flap": flap} if flap else {}
+    begin: list[ActionCall] = [
+        ("sever", {"name": context.tag, "shape": shape, "nodes": order, **flap_arguments})
+    ]
+    return begin, [("mend", {"name": context.tag})]
 
 
-EPISODES: dict[str, Callable[[Scene], Episode]] = {
+EPISODES: dict[str, Callable[[FaultContext], Episode]] = {
     episode.__name__.replace("_", " "): episode
     for episode in (
         crash, power, wipe, rollback, clone, leave, pause, slow, wall, drift, sleep, liar, nat,
@@ -300,7 +312,7 @@ EPISODES: dict[str, Callable[[Scene], Episode]] = {
         moved_volumes, all_but_one, further_secret, expulsion, rejecting_firewall, damaged_memory,
     )
 }  # fmt: skip
-"""Each class of faults that begin and end."""
+"""The episode generator for each fault class."""
 
 RUINOUS = frozenset({"wipe", "rollback", "clone", "rot", "bad disk"})
 """The classes that may lose a write without a bug in coterie."""
@@ -309,8 +321,9 @@ KEYED = frozenset({"further secret", "expulsion"})
 """The classes that change secrets."""
 
 LATER = ("replays", *sorted(KEYED), "distance", "rejecting firewall", "damaged memory")
-"""Classes with draws of their own, in few plans, so that other seeds stand for what they did."""
+"""Rare classes, selected from separate streams so that the plans of other seeds are unchanged."""
 
 FORGETFUL = RUINOUS | {"moved volumes"}
-"""The classes after which a node may have a new key, or the key of another node. An expulsion lets
-only known keys in, so these classes are not combined with it."""
+"""The classes that can leave a node with a new key or another node's key. After an expulsion only
+known keys are admitted, so these classes are never combined with it.
+"""

@@ -1,4 +1,4 @@
-"""The settings of nodes and the maintenance operations in random plans."""
+"""Generates node settings and maintenance operations for random plans."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from coterie.sim.plans.distributions import amount, between, moment
 from coterie.sim.plans.plan import Step
 from coterie.sim.plans.workload import KEYS, words
 
-OPERATION = 0.15
+OPERATION_PROBABILITY = 0.15
 """Probability of each kind of operation in a plan."""
 
-Add = Callable[..., None]
-"""Adds a step with the given action and arguments, at a random node, some time after the last."""
+AddStep = Callable[..., None]
+"""Adds a step with the given action and arguments at a random node, after the previous step."""
 
 
 def settings(
     random: Random, names: Sequence[str], seconds: float, faults: Collection[str]
 ) -> list[Step]:
-    """Draw nodes that have no disk, no name or little memory, or that join late."""
+    """Generate nodes that are diskless, unnamed, low on memory or late to join."""
     steps: list[Step] = []
 
     def configure(share: float, nodes: Sequence[str], **setting: Any) -> list[str]:
@@ -31,7 +31,8 @@ def settings(
 
     configure(0.08, names, memory_limit=amount(random, 200, 5000))
     configure(0.1, names, expects_all=True)
-    if "expulsion" in faults:  # it lets only known keys in
+    # After an expulsion only known keys are admitted, which rules out the settings below.
+    if "expulsion" in faults:
         return steps
     configure(0.12, names, diskless=True)
     configure(0.08, names, hostname="web")
@@ -40,7 +41,7 @@ def settings(
 
 
 def operations(random: Random, names: Sequence[str], seconds: float) -> list[Step]:
-    """Draw backups, erasures, expiring names, large values and cache invalidations."""
+    """Generate backups, erasures, expiring names, large values and cache invalidations."""
     steps: list[Step] = []
     at = 0.0
 
@@ -51,7 +52,7 @@ def operations(random: Random, names: Sequence[str], seconds: float) -> list[Ste
             steps.append(Step(at, do, {"node": random.choice(names), **arguments}))
 
     for draw in (_backups, _erasures, _expiring_names, _large_values, _invalidations):
-        if random.random() < OPERATION:
+        if random.random() < OPERATION_PROBABILITY:
             at = random.uniform(0.5, seconds / 2)
             draw(random, add)
     return steps
@@ -60,7 +61,7 @@ def operations(random: Random, names: Sequence[str], seconds: float) -> list[Ste
 def rare_operations(
     random: Random, names: Sequence[str], seconds: float, steps: Sequence[Step]
 ) -> list[Step]:
-    """Draw unusual addresses, operator commands and malformed messages, and follow up `steps`."""
+    """Generate unusual addresses, operator commands, malformed messages and sequels to `steps`."""
     drawn: list[Step] = []
 
     def add(at: float, do: str, **arguments: Any) -> None:
@@ -100,7 +101,7 @@ def rare_operations(
     return drawn
 
 
-def _backups(random: Random, add: Add) -> None:
+def _backups(random: Random, add: AddStep) -> None:
     for _ in range(random.randint(1, 3)):
         add("backup", name="nightly")
         add("restore", name="nightly")
@@ -108,7 +109,7 @@ def _backups(random: Random, add: Add) -> None:
             add("undelete", name="nightly")
 
 
-def _erasures(random: Random, add: Add) -> None:
+def _erasures(random: Random, add: AddStep) -> None:
     for _ in range(random.randint(1, 4)):
         key = random.randrange(KEYS // 4)
         add(
@@ -125,7 +126,7 @@ def _erasures(random: Random, add: Add) -> None:
         )
 
 
-def _expiring_names(random: Random, add: Add) -> None:
+def _expiring_names(random: Random, add: AddStep) -> None:
     for _ in range(random.randint(1, 2)):
         add("add", name="coupons", element=f"coupon-{random.randrange(3)}")
         add("expire", name="coupons", seconds=round(between(random, 1.0, 300.0), 1))
@@ -133,13 +134,13 @@ def _expiring_names(random: Random, add: Add) -> None:
             add("expire", name="coupons")
 
 
-def _large_values(random: Random, add: Add) -> None:
+def _large_values(random: Random, add: AddStep) -> None:
     add("update", name="prices", entries={f"item-{n}": n for n in range(amount(random, 20, 150))})
     for _ in range(random.randint(1, 3)):
         add("put", name="prices", key=f"item-{random.randrange(3)}", value=words(random, 20_000))
 
 
-def _invalidations(random: Random, add: Add) -> None:
+def _invalidations(random: Random, add: AddStep) -> None:
     for _ in range(random.randint(1, 4)):
         add(
             "invalidate",

@@ -1,9 +1,9 @@
-"""Records what happened to single datagrams in one run, as steps that repeat it in another.
+"""Records the outcome of individual datagrams as steps that reproduce them in another run.
 
-In a plan with probabilities, chance decides the fate of every datagram. To find out which of them
-matter, shrinking plays the plan once, writes a step `fate` for each datagram that was lost, delayed
-or duplicated, and removes the probabilities. A datagram that arrived with altered bytes is recorded
-as lost, because its receiver rejects it.
+In a probabilistic plan, each datagram's outcome is random. To find the outcomes that matter, the
+shrinker runs the plan once, records a `fate` step for each lost, delayed or duplicated datagram,
+and removes the probabilities. A corrupted datagram is recorded as lost, because the receiver
+rejects it.
 """
 
 from __future__ import annotations
@@ -19,57 +19,58 @@ from coterie.sim.plans.runner import play
 from coterie.sim.simulation import Simulation
 
 
-class Notes:
+class PacketRecorder:
     """Wraps the network of a run, and writes a step for each datagram that a fault changed."""
 
-    def __init__(self, usual: int) -> None:
+    def __init__(self, base_delay: int) -> None:
         self.steps: list[Step] = []
-        self._usual = usual
-        # By link: the time of the last datagram, how many left at that time, and for how many of
-        # these there is a step.
+        self._base_delay = base_delay
+        # Per link: the latest send time, the number of datagrams sent then, and how many of them
+        # have a step.
         self._sent: dict[Way, tuple[int, int, int]] = {}
 
     def listen(self, sim: Simulation) -> None:
         """Record the datagrams of a run from now on."""
         self._network: Network = sim._world.network
         self._carry = self._network.carry
-        setattr(self._network, "carry", self._noted)  # noqa: B010  # an instance, for one run
+        setattr(self._network, "carry", self._carry_and_record)  # noqa: B010  # For this run only.
 
-    def _noted(
+    def _carry_and_record(
         self, source: int, destination: int, datagram: bytes, now: int = 0
     ) -> Sequence[Copy]:
         cut = self._network.befell["cut"]
         copies = self._carry(source, destination, datagram, now)
         if self._network.befell["cut"] == cut:
             good = [copy.delay for copy in copies if copy.datagram is datagram]
-            self._note((source, destination), good, now)
+            self._record((source, destination), good, now)
         return copies
 
-    def _note(self, way: Way, arrives: list[int], now: int) -> None:
-        """Write the step for a datagram.
+    def _record(self, link: Way, arrives: list[int], now: int) -> None:
+        """Record the step for a datagram.
 
-        A `fate` step applies to the next datagram of a link, so its time is just after the previous
-        datagram. If several leave at the same nanosecond, all get a step, also undisturbed ones.
+        A `fate` step applies to the next datagram on a link, so it is scheduled just before the
+        send. If several datagrams are sent in the same nanosecond, the unaffected ones before an
+        affected datagram need steps too.
         """
-        at, many, noted = self._sent.get(way, (-1, 0, 0))
-        many, noted = (many + 1, noted) if at == now else (1, 0)
-        if arrives != [self._usual]:
+        at, count, recorded = self._sent.get(link, (-1, 0, 0))
+        count, recorded = (count + 1, recorded) if at == now else (1, 0)
+        if arrives != [self._base_delay]:
             before = now - 1 if now else 0
-            good = self._step(before, way, [self._usual])
-            self.steps += [good] * (many - 1 - noted)
-            self.steps.append(self._step(before, way, arrives))
-            noted = many
-        self._sent[way] = now, many, noted
+            good = self._step(before, link, [self._base_delay])
+            self.steps += [good] * (count - 1 - recorded)
+            self.steps.append(self._step(before, link, arrives))
+            recorded = count
+        self._sent[link] = now, count, recorded
 
-    def _step(self, at: int, way: Way, arrives: list[int]) -> Step:
-        arguments: dict[str, Any] = {"a": f"n{way[0]}", "b": f"n{way[1]}"}
+    def _step(self, at: int, link: Way, arrives: list[int]) -> Step:
+        arguments: dict[str, Any] = {"a": f"n{link[0]}", "b": f"n{link[1]}"}
         if arrives:
             arguments["arrives"] = [delay / SECOND for delay in arrives]
         return Step(at / SECOND, "fate", arguments)
 
 
-def noted(plan: Plan) -> tuple[Step, ...]:
-    """Play a plan, and return a `fate` step for each datagram that a fault changed."""
-    notes = Notes(nanoseconds(plan.faults.delay, "delay"))
-    play(plan, before=notes.listen)
-    return tuple(notes.steps)
+def record_packet_outcomes(plan: Plan) -> tuple[Step, ...]:
+    """Run `plan` and return a `fate` step for each datagram affected by a fault."""
+    recorder = PacketRecorder(nanoseconds(plan.faults.delay, "delay"))
+    play(plan, before=recorder.listen)
+    return tuple(recorder.steps)

@@ -1,7 +1,7 @@
-"""Reductions: the simpler plans that `shrink` tries, in the order in which it tries them.
+"""Generators of the simpler plans that the shrinker tries.
 
-Each function takes a plan and yields candidates, the smallest first. Whether a candidate still
-fails is not known here. Impossible plans are left out.
+Each function takes a plan and yields valid candidates, smallest first. The caller checks whether a
+candidate still fails.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from coterie.sim.plans.arguments import WORDS
 from coterie.sim.plans.plan import Plan, Step
 
 Rename = Callable[[str], str | None]
-"""A new name for a node; None when it is gone."""
+"""Maps a node name to its new name, or to None if the node was removed."""
 
-REDUCED_APART = frozenset({"nodes", "seconds", "seed", "steps", "faults"})
-"""The settings that are reduced in another way than back to their default."""
+SEPARATELY_REDUCED_FIELDS = frozenset({"nodes", "seconds", "seed", "steps", "faults"})
+"""Plan fields that have dedicated reductions instead of being reset to their defaults."""
 
 
 def changed(plan: Plan, **values: Any) -> Iterator[Plan]:
-    """The plan with other values, if it is possible and differs."""
+    """Yield `plan` with `values` replaced, if the result is valid and different."""
     try:
         candidate = replace(plan, **values)
     except SimError:
@@ -38,7 +38,7 @@ def changed(plan: Plan, **values: Any) -> Iterator[Plan]:
 
 
 def cut(plan: Plan, time: float) -> Iterator[Plan]:
-    """The plan without what comes after the failure."""
+    """Yield `plan` truncated after the failure at `time`."""
     end = min(plan.seconds, float(ceil(time)))
     before = tuple(step for step in plan.in_order() if step.at <= time)
     settle = plan.settle if time > plan.seconds else 0.0
@@ -46,7 +46,7 @@ def cut(plan: Plan, time: float) -> Iterator[Plan]:
 
 
 def without_classes(plan: Plan) -> Iterator[Plan]:
-    """One whole class of faults less, or one setting as it usually is."""
+    """Yield plans with a fault class removed or a setting reset to its default."""
     yield from changed(plan, faults=Faults())
     for sort in ("fault", "data", "speech"):
         kept = tuple(step for step in plan.steps if getattr(step.action(), sort))
@@ -55,63 +55,63 @@ def without_classes(plan: Plan) -> Iterator[Plan]:
         kept = tuple(step for step in plan.steps if not getattr(step.action(), sort))
         yield from changed(plan, steps=kept)
     for each in fields(Plan):
-        if each.name not in REDUCED_APART:
+        if each.name not in SEPARATELY_REDUCED_FIELDS:
             yield from changed(plan, **{each.name: getattr(Plan(), each.name)})
             yield from _without_keys(plan, each.name)
     for each in fields(Faults):
-        usual = getattr(Faults(), each.name)
-        yield from changed(plan, faults=replace(plan.faults, **{each.name: usual}))
+        default = getattr(Faults(), each.name)
+        yield from changed(plan, faults=replace(plan.faults, **{each.name: default}))
     for name in dict.fromkeys(step.do for step in plan.steps):
         kept = tuple(step for step in plan.steps if step.do != name)
         yield from changed(plan, steps=kept)
 
 
 def _without_keys(plan: Plan, name: str) -> Iterator[Plan]:
-    """The plan with one entry less in a setting that is a table."""
+    """Yield plans with one entry removed from the mapping field `name`."""
     table = getattr(plan, name)
-    for gone in table if isinstance(table, Mapping) else ():
-        yield from changed(plan, **{name: {k: v for k, v in table.items() if k != gone}})
+    for removed in table if isinstance(table, Mapping) else ():
+        yield from changed(plan, **{name: {k: v for k, v in table.items() if k != removed}})
 
 
 def fewer_nodes(plan: Plan) -> Iterator[Plan]:
-    """One node less, without its steps; first several nodes less, when no step names them."""
+    """Yield plans without unreferenced nodes, then plans without one node and its steps."""
     named = [int(name[1:]) for step in plan.steps for name in _names(step, plan)]
     for count in dict.fromkeys((2, 3, 1 + max(named, default=0))):
         if count < plan.nodes and count > max(named, default=0):
             yield from changed(plan, nodes=count)
-    for gone in range(plan.nodes - 1, -1, -1):
-        yield from _renamed(plan, _closing_up(gone), plan.nodes - 1)
+    for removed in range(plan.nodes - 1, -1, -1):
+        yield from _renamed(plan, _remove_node(removed), plan.nodes - 1)
 
 
 def units(steps: Iterable[Step]) -> list[tuple[Step, ...]]:
-    """The steps with the start and the end of a fault as one, in order of their starts."""
-    made: list[list[Step]] = []
+    """Pair the steps that start and end each fault, and return the groups in start order."""
+    groups: list[list[Step]] = []
     for step in steps:
         started = step.action().ends
-        for unit in reversed(made):
-            if len(unit) == 1 and unit[0].do in started and _concerns(step, unit[0]):
+        for unit in reversed(groups):
+            if len(unit) == 1 and unit[0].do in started and _has_same_target(step, unit[0]):
                 unit.append(step)
                 break
         else:
-            made.append([step])
-    return [tuple(unit) for unit in made]
+            groups.append([step])
+    return [tuple(unit) for unit in groups]
 
 
 # Simpler values.
 
 
 def simpler_values(plan: Plan) -> Iterator[Plan]:
-    """One value simpler: a time, an argument, a length, an intensity, the number of a node."""
+    """Yield plans with one simpler time, argument, duration, intensity or node number."""
     yield from _shorter(plan)
-    for place, step in enumerate(plan.steps):
+    for position, step in enumerate(plan.steps):
         for at in _rounder(step.at):
-            yield from _with_step(plan, place, replace(step, at=at))
+            yield from _with_step(plan, position, replace(step, at=at))
         for key, value in step.arguments.items():
             less = {k: v for k, v in step.arguments.items() if k != key}
-            yield from _with_step(plan, place, replace(step, arguments=less))
+            yield from _with_step(plan, position, replace(step, arguments=less))
             for other in _smaller(value):
                 yield from _with_step(
-                    plan, place, replace(step, arguments={**step.arguments, key: other})
+                    plan, position, replace(step, arguments={**step.arguments, key: other})
                 )
     for each in fields(Faults):
         given = getattr(plan.faults, each.name)
@@ -125,41 +125,43 @@ def simpler_values(plan: Plan) -> Iterator[Plan]:
 
 
 def _shorter(plan: Plan) -> Iterator[Plan]:
-    """Less time between two steps, and after the last one. The time to settle stays: a core that
-    only needs longer to agree has not failed.
+    """Yield plans with less time between two steps or after the last step.
+
+    The settling time is unchanged, because a core that merely needs longer to converge has not
+    failed.
     """
     steps = tuple(plan.in_order())
     moments = [0.0, *(step.at for step in steps), plan.seconds]
-    for place in range(1, len(moments)):
-        gap = moments[place] - moments[place - 1]
+    for position in range(1, len(moments)):
+        gap = moments[position] - moments[position - 1]
         for surplus in (floor(gap), floor(gap - 1), floor(gap / 2)):
             if surplus > 0:
                 later = tuple(
-                    step if index < place - 1 else replace(step, at=round(step.at - surplus, 9))
+                    step if index < position - 1 else replace(step, at=round(step.at - surplus, 9))
                     for index, step in enumerate(steps)
                 )
                 yield from changed(plan, steps=later, seconds=round(plan.seconds - surplus, 9))
 
 
-def _with_step(plan: Plan, place: int, step: Step) -> Iterator[Plan]:
-    steps = (*plan.steps[:place], step, *plan.steps[place + 1 :])
+def _with_step(plan: Plan, position: int, step: Step) -> Iterator[Plan]:
+    steps = (*plan.steps[:position], step, *plan.steps[position + 1 :])
     yield from changed(plan, steps=tuple(sorted(steps, key=lambda each: each.at)))
 
 
 def _rounder(value: float) -> Iterator[float]:
-    """The value as whole seconds, or at least with fewer digits; nothing for one that is whole."""
+    """Yield `value` rounded to integers, then to fewer digits. Yield nothing for an integer."""
     if value != int(value):
         yield from dict.fromkeys((float(round(value)), float(floor(value)), float(ceil(value))))
         yield from (each for each in (round(value, 1), round(value, 2)) if each != value)
 
 
 def _smaller(value: Any) -> Iterator[Any]:
-    """Numbers of less size and fewer digits, and lists with one entry less."""
+    """Yield smaller or rounder numbers, or lists with one entry removed."""
     if isinstance(value, list):
-        for place, entry in enumerate(value):
-            yield [*value[:place], *value[place + 1 :]]
+        for position, entry in enumerate(value):
+            yield [*value[:position], *value[position + 1 :]]
             for other in _smaller(entry) if isinstance(entry, list) else ():
-                yield [*value[:place], other, *value[place + 1 :]]
+                yield [*value[:position], other, *value[position + 1 :]]
         return
     if isinstance(value, bool) or not isinstance(value, int | float) or not value:
         return
@@ -176,32 +178,32 @@ def _smaller(value: Any) -> Iterator[Any]:
 
 
 def _lower_numbers(plan: Plan) -> Iterator[Plan]:
-    """A node that a step names trades places with a lower one that no step names."""
+    """Yield plans that swap a referenced node with a lower-numbered unreferenced node."""
     named = {name for step in plan.steps for name in _names(step, plan)}
     for high in range(plan.nodes - 1, 0, -1):
         for low in range(high):
             if f"n{high}" in named and f"n{low}" not in named:
-                yield from _renamed(plan, _trading(f"n{high}", f"n{low}"), plan.nodes)
+                yield from _renamed(plan, _swap_nodes(f"n{high}", f"n{low}"), plan.nodes)
 
 
-def _trading(a: str, b: str) -> Rename:
-    """Two nodes trade places."""
+def _swap_nodes(a: str, b: str) -> Rename:
+    """Return a renaming that swaps nodes `a` and `b`."""
     places = {a: b, b: a}
     return lambda name: places.get(name, name)
 
 
-def _closing_up(gone: int) -> Rename:
-    """One node is removed, and those above it move down."""
+def _remove_node(removed: int) -> Rename:
+    """Return a renaming that removes node `removed` and renumbers the higher nodes."""
 
     def rename(name: str) -> str | None:
         index = int(name[1:])
-        return None if index == gone else f"n{index - (index > gone)}"
+        return None if index == removed else f"n{index - (index > removed)}"
 
     return rename
 
 
 def _renamed(plan: Plan, rename: Rename, nodes: int) -> Iterator[Plan]:
-    """The plan with other names; a step that is impossible without a node is removed with it."""
+    """Yield `plan` with its nodes renamed, dropping steps that need a removed node."""
     names = {f"n{index}" for index in range(nodes)}
     steps = []
     for step in plan.steps:
@@ -219,8 +221,9 @@ def _renamed(plan: Plan, rename: Rename, nodes: int) -> Iterator[Plan]:
 
 
 def _rename(value: Any, rename: Rename, plan: Plan) -> Any:
-    """A value with its nodes renamed; removed nodes are left out of lists. `KeyError` when the
-    value itself is a removed node.
+    """Rename the nodes in `value`, dropping removed nodes from lists.
+
+    Raises `KeyError` if `value` itself is a removed node.
     """
     if isinstance(value, list):
         kept = (each for each in value if not _is_node(each, plan) or rename(each) is not None)
@@ -234,7 +237,7 @@ def _rename(value: Any, rename: Rename, plan: Plan) -> Any:
 
 
 def _names(step: Step, plan: Plan) -> Iterator[str]:
-    """The nodes that a step names."""
+    """Yield the nodes that `step` refers to."""
     for key, value in step.arguments.items():
         if not _is_text(step, key):
             yield from _nodes_in(value, plan)
@@ -254,12 +257,12 @@ def _is_node(value: Any, plan: Plan) -> bool:
 
 
 def _is_text(step: Step, key: str) -> bool:
-    """Whether an argument is a user's text, where "n1" names no node."""
+    """Return whether an argument is free text, in which "n1" is not a node name."""
     return ACTIONS[step.do].arguments[key].check in WORDS
 
 
-def _concerns(end: Step, start: Step) -> bool:
-    """Whether two steps concern the same node, link or cut; an end that names none concerns all."""
+def _has_same_target(end: Step, start: Step) -> bool:
+    """Return whether two steps target the same node, link or cut. An untargeted end matches all."""
     return _subject(end) in {(), _subject(start)}
 
 

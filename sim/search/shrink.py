@@ -1,13 +1,13 @@
-"""Finds the smallest plan that still breaks the same invariant.
+"""Finds the smallest plan that still violates the same invariant.
 
-A failing plan has a hundred steps, of which a few matter. Each round cuts the plan off after the
-failure, removes whole classes of faults, then nodes, then steps (delta debugging: halves, then
-quarters, and so on), and simplifies the remaining values. A candidate replaces the plan if it
-breaks the same invariant: a different one would be a different bug. Shrinking ends when a round
-changes nothing, or when the time is over; the result is the smallest plan so far.
+A failing plan has around a hundred steps, of which only a few matter. Each round truncates the plan
+after the failure, removes fault classes, then nodes, then steps (by delta debugging), and
+simplifies the remaining values. A candidate is accepted only if it violates the same invariant,
+since another invariant indicates another bug. Shrinking stops when a round changes nothing or the
+time budget runs out, and returns the smallest plan found.
 
-This works because every link and every node has its own random stream: removing a step does not
-change what chance does elsewhere.
+This works because every link and node has its own random stream, so removing a step does not change
+random decisions elsewhere.
 
 Reference: Zeller, Hildebrandt: Simplifying and Isolating Failure-Inducing Input (2002).
 """
@@ -24,7 +24,7 @@ from coterie.sim.environment.faults import Faults
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import play
 from coterie.sim.search import reductions
-from coterie.sim.search.packet_recording import noted
+from coterie.sim.search.packet_recording import record_packet_outcomes
 
 T = TypeVar("T")
 
@@ -32,9 +32,8 @@ BUDGET_SECONDS = 60.0
 """Default limit on the real seconds that shrinking takes."""
 
 
-FATES_MAX = 10
-"""Limit on `fate` steps in a plan: more of them are harder to read than a probability. Our
-choice."""
+MAX_FATE_STEPS = 10
+"""Maximum number of `fate` steps in a plan. More would be harder to read than a probability."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +46,10 @@ class Failure:
 
 
 Judge = Callable[[Plan], Failure | None]
-"""Plays a plan, and returns how it fails, or None."""
+"""Runs a plan and returns its failure, or None if it passes."""
 
-Say = Callable[["Shrinker"], None]
-"""Called after every try, to show progress."""
+ProgressCallback = Callable[["Shrinker"], None]
+"""Progress callback, called after every attempt."""
 
 
 class OutOfTimeError(Exception):
@@ -58,7 +57,7 @@ class OutOfTimeError(Exception):
 
 
 def judge(invariant: str = "") -> Judge:
-    """Make a judge that plays a plan and checks whether it breaks this invariant, or any."""
+    """Return a judge that checks for a violation of `invariant`, or of any invariant if empty."""
 
     def judged(plan: Plan) -> Failure | None:
         outcome = play(plan)
@@ -74,24 +73,30 @@ class Shrinker:
     """Shrinks one plan."""
 
     def __init__(
-        self, plan: Plan, failure: Failure, judged: Judge, *, budget: float, say: Say | None = None
+        self,
+        plan: Plan,
+        failure: Failure,
+        judged: Judge,
+        *,
+        budget: float,
+        on_progress: ProgressCallback | None = None,
     ) -> None:
-        """`failure`: how `plan` fails; `judged`: a judge that accepts only this failure."""
+        """Start from `plan` and its `failure`. `judged` must accept only the same failure."""
         self.plan = plan
         self.failure = failure
         self.tries = 0
         self.budget = budget
         self.complete = False
-        """Whether shrinking ended because no candidate was left, not because of the budget."""
+        """Whether shrinking tried every candidate before the budget ran out."""
         self._judged = judged
-        self._began = perf_counter()
-        self._say = say
+        self._started_at = perf_counter()
+        self._on_progress = on_progress
         self._known: dict[str, bool] = {_key(plan): True}
 
     @property
     def seconds(self) -> float:
         """Real seconds since the start."""
-        return perf_counter() - self._began
+        return perf_counter() - self._started_at
 
     def shrink(self) -> Plan:
         """Run rounds until one changes nothing, or the budget is spent."""
@@ -110,45 +115,49 @@ class Shrinker:
         self._descend(reductions.without_classes)
         self._descend(reductions.fewer_nodes)
         steps = self.plan.in_order()
-        least(reductions.units(steps), lambda kept: self._with_steps(_in_order(kept)))
-        least(self.plan.in_order(), self._with_steps)
+        ddmin(reductions.units(steps), lambda kept: self._with_steps(_in_order(kept)))
+        ddmin(self.plan.in_order(), self._with_steps)
         self._single_datagrams()
         self._descend(reductions.simpler_values)
 
     def _single_datagrams(self) -> None:
-        """Replace probabilities by `fate` steps for single datagrams, and remove those that do not
-        matter. If more than `FATES_MAX` remain, the plan is not simpler, and the old one is kept.
+        """Replace fault probabilities with a minimal set of `fate` steps.
+
+        If more than `MAX_FATE_STEPS` remain, the result is no simpler and the previous plan is
+        kept.
         """
         before = self.plan, self.failure
         bad = [step for step in self.plan.steps if step.do == "link"]
         if not (self.plan.faults.chancy or bad):
             return
         steps = [step for step in self.plan.in_order() if step.do != "link"]
-        fates = noted(self.plan)
+        fates = record_packet_outcomes(self.plan)
         faults = self.plan.faults
         kept = Faults(delay=faults.delay, silent=faults.silent)
-        self._certain = replace(self.plan, faults=kept)
+        self._deterministic_plan = replace(self.plan, faults=kept)
         try:
             if fates and self._with_fates(steps, fates):
-                least(fates, lambda kept: self._with_fates(steps, kept))
+                ddmin(fates, lambda kept: self._with_fates(steps, kept))
         finally:
-            if sum(step.do == "fate" for step in self.plan.steps) > FATES_MAX:
+            if sum(step.do == "fate" for step in self.plan.steps) > MAX_FATE_STEPS:
                 self.plan, self.failure = before
 
     def _with_fates(self, steps: Sequence[Step], fates: Sequence[Step]) -> bool:
-        return self._fails(replace(self._certain, steps=tuple(_in_order([steps, fates]))))
+        return self._fails(
+            replace(self._deterministic_plan, steps=tuple(_in_order([steps, fates])))
+        )
 
     def _descend(self, candidates: Callable[[Plan], Iterable[Plan]]) -> None:
         """Replace the plan by the first candidate that still fails; repeat until none does."""
-        taken = True
-        while taken:
-            taken = any(self._fails(candidate) for candidate in candidates(self.plan))
+        improved = True
+        while improved:
+            improved = any(self._fails(candidate) for candidate in candidates(self.plan))
 
     def _with_steps(self, steps: Sequence[Any]) -> bool:
         return self._fails(replace(self.plan, steps=tuple(steps)))
 
     def _fails(self, candidate: Plan) -> bool:
-        """Whether a candidate fails in the same way; if so, it replaces the plan."""
+        """Return whether `candidate` fails in the same way, and adopt it if so."""
         key = _key(candidate)
         if key in self._known:
             return self._known[key] and candidate == self.plan
@@ -159,15 +168,16 @@ class Shrinker:
         self._known[key] = failure is not None
         if failure is not None:
             self.plan, self.failure = candidate, failure
-        if self._say is not None:
-            self._say(self)
+        if self._on_progress is not None:
+            self._on_progress(self)
         return failure is not None
 
 
-def least(items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Sequence[T]:
-    """The algorithm `ddmin`: a subset that still fails, but not without any one of its items.
+def ddmin(items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Sequence[T]:
+    """Return a failing subset of `items` from which no single item can be removed.
 
-    It removes one of n parts at a time, and doubles n whenever no part can be removed.
+    This is the `ddmin` algorithm: remove one of n parts at a time, and double n whenever no part
+    can be removed.
     """
     if items and fails(()):
         return ()

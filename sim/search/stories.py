@@ -1,8 +1,8 @@
-"""Stories: sequences of faults, with bursts of operations on the same few keys in between.
+"""Stories: ordered sequences of faults, interleaved with operations on a few contested keys.
 
-Bugs in garbage collection need several things in the right order: a write that only one member has,
-an absence, a change of the same key elsewhere, and a return. Independent faults almost never line
-up like that. A story draws each phase at random, but keeps the phases in that order.
+Garbage collection bugs need several events in a specific order: a write that only one member has,
+that member's absence, a change to the same key elsewhere, and the member's return. Independent
+faults almost never line up this way. A story randomizes each phase but keeps the order.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 from coterie.sim.plans.distributions import amount, between, chance
 from coterie.sim.plans.plan import Step
 
-BOOTS_MAX = 40
+MAX_STORY_RESTARTS = 40
 """The maximum number of restarts in one story."""
 
 NARROW_MTU = 576
@@ -40,7 +40,7 @@ class Story:
         self.steps.append(Step(self.at, do, arguments))
 
     def wait(self, low: float, high: float) -> None:
-        """Let a random time pass."""
+        """Advance the time by a random interval between `low` and `high` seconds."""
         self.at = round(self.at + between(self.random, low, high), 3)
 
     def maybe(self, probability: float) -> bool:
@@ -52,9 +52,9 @@ class Story:
         names = [name for name in self.names if name != without]
         return self.random.sample(names, len(names))
 
-    def burst(self, nodes: Sequence[str], most: int = 4) -> None:
-        """Add a few operations at these nodes."""
-        for _ in range(self.random.randint(1, most)):
+    def burst(self, nodes: Sequence[str], max_operations: int = 4) -> None:
+        """Add between 1 and `max_operations` operations at random members of `nodes`."""
+        for _ in range(self.random.randint(1, max_operations)):
             OPERATIONS[self.subject](self, self.random.choice(nodes))
             self.wait(0.001, 0.05)
 
@@ -81,7 +81,7 @@ class Story:
         self.do("mend", name="story")
 
     def stop(self, node: str, graceful: float) -> None:
-        """Stop a process: with the probability `graceful` it leaves, and otherwise it crashes."""
+        """Stop `node`, by leaving with probability `graceful` and by crashing otherwise."""
         if self.maybe(graceful):
             handover = {"handover": chance(self.random, 0.5, 4.0)} if self.maybe(0.2) else {}
             self.do("leave", node=node, **handover)
@@ -94,22 +94,22 @@ class Story:
 
 def _count(story: Story, node: str) -> None:
     do = story.random.choice(["increment"] * 4 + ["decrement"] + ["reset"] * 2)
-    given = {} if do == "reset" else {"amount": story.random.randint(1, 999)}
-    story.do(do, node=node, name="visitors", **given)
+    arguments = {} if do == "reset" else {"amount": story.random.randint(1, 999)}
+    story.do(do, node=node, name="visitors", **arguments)
 
 
 def _put_or_delete(story: Story, node: str) -> None:
-    given = {"node": node, "name": "settings", "key": story.random.choice(CONTESTED)}
+    arguments = {"node": node, "name": "settings", "key": story.random.choice(CONTESTED)}
     if story.maybe(0.3):
-        story.do("put", **given, value=story.random.randrange(10**6))
+        story.do("put", **arguments, value=story.random.randrange(10**6))
     else:
-        story.do("delete", **given)
+        story.do("delete", **arguments)
 
 
 def _trade(story: Story, node: str) -> None:
     do = story.random.choice(["increment", "increment", "decrement", "transfer"])
-    given = {"to": story.shuffled(node)[0]} if do == "transfer" else {"type": "bounded"}
-    story.do(do, node=node, name="tickets", amount=story.random.randint(1, 9), **given)
+    arguments = {"to": story.shuffled(node)[0]} if do == "transfer" else {"type": "bounded"}
+    story.do(do, node=node, name="tickets", amount=story.random.randint(1, 9), **arguments)
 
 
 def _visit(story: Story, node: str) -> None:
@@ -137,7 +137,7 @@ OPERATIONS: dict[str, Callable[[Story, str], None]] = {
 
 
 def absence(random: Random, names: Sequence[str]) -> list[Step]:
-    """Draw a member that goes away with unsent writes, and returns after the others moved on."""
+    """Generate a story in which a member with unsent writes disappears and returns much later."""
     story = Story(random, names, ["counter", "counter", "map", "map", "map", "rights", "rights"])
     absent, *others = story.shuffled()
     story.burst(story.names, 6)
@@ -145,7 +145,8 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     story.supply(absent)
     story.wait(0.3, 1.5)
     is_cut_off = story.maybe(0.65)
-    is_narrow = not is_cut_off and story.maybe(0.7)  # its goodbye gets through, but not its data
+    # On a narrow link the leave message gets through, but the data does not.
+    is_narrow = not is_cut_off and story.maybe(0.7)
     if is_cut_off:
         story.isolate(absent)
     for other in others if is_narrow else ():
@@ -155,7 +156,8 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     if not is_cut_off or story.maybe(0.75):
         story.wait(0.001, 0.5)
         story.stop(absent, graceful=0.9 if is_narrow else 0.4)
-        if story.maybe(0.4):  # a second member stops before it notices
+        # A second member stops before noticing the first departure.
+        if story.maybe(0.4):
             story.supply(others[0])
             story.wait(0.001, 0.05)
             story.stop(others[0], graceful=0.8)
@@ -167,7 +169,8 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
         story.wait(1.0, 4.0)
         if story.maybe(0.3):
             story.do("force_leave", node=random.choice(others), who=absent)
-        if story.subject == "rights":  # rights may be on their way to the process that exits
+        # Rights may be in flight to the process that exits.
+        if story.subject == "rights":
             _restart(story, random.choice(others), graceful=0.5)
         elif story.maybe(0.3):
             _restart(story, random.choice(others), lose_disk=story.maybe(0.4))
@@ -190,11 +193,11 @@ def _restart(story: Story, node: str, *, lose_disk: bool = False, graceful: floa
 
 
 def restarts(random: Random, names: Sequence[str]) -> list[Step]:
-    """Draw dozens of restarts, during some of which another member is away."""
+    """Generate dozens of restarts, during some of which another member is absent."""
     story = Story(random, names, ["counter", "counter", "counter", "rights"])
     bystander, *others = story.shuffled()
     restarted = others[: random.randint(1, len(others))]
-    boots = amount(random, 4, BOOTS_MAX)
+    boots = amount(random, 4, MAX_STORY_RESTARTS)
     goes, returns = sorted(random.sample(range(boots + 1), 2))
     story.burst([bystander])
     for boot in range(boots):
@@ -207,7 +210,8 @@ def restarts(random: Random, names: Sequence[str]) -> list[Step]:
             story.heal()
             story.do("restart", node=bystander)
         node = random.choice(restarted)
-        is_muted = story.maybe(0.25)  # one other member misses its last increments
+        # If the node is muted, one other member misses its last increments.
+        is_muted = story.maybe(0.25)
         if is_muted:
             story.do("cut", name="mute", pairs=[[node, min(story.shuffled(node))]])
         story.burst([node], 2)
@@ -222,7 +226,7 @@ def restarts(random: Random, names: Sequence[str]) -> list[Step]:
 
 
 def full_stop(random: Random, names: Sequence[str]) -> list[Step]:
-    """Draw a shutdown of the whole cluster, after which members may start from snapshots."""
+    """Generate a full cluster shutdown, after which members may restart from snapshots."""
     story = Story(random, names, ["counter", "counter", "counter", "counter", "rights"])
     order = story.shuffled()
     for node in order:
@@ -247,7 +251,8 @@ def full_stop(random: Random, names: Sequence[str]) -> list[Step]:
         story.wait(0.05, 0.5)
         _start_all(story, {node: f"stopped {node}" for node in rolled_back if story.maybe(0.8)})
         if story.maybe(0.3):
-            story.wait(10.0, 12.0)  # a member stops waiting for the others after ten seconds
+            # A member stops waiting for the others after ten seconds.
+            story.wait(10.0, 12.0)
             story.burst(order, 6)
         story.heal()
     return story.steps
@@ -269,12 +274,13 @@ def _start_all(story: Story, snapshots: dict[str, str]) -> None:
 
 
 def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
-    """Draw a member whose clock is wrong when it starts, or while others restart or are cut off."""
+    """Generate a member whose clock is wrong at startup, or during restarts and partitions."""
     story = Story(random, names, ["sessions", "sessions", "limit"])
     node, *others = story.shuffled()
     error = chance(random, 3.0, 1e6) * random.choice([1, -1])
     if story.subject == "limit":
-        story.at = round(random.uniform(20.0, 23.0), 3)  # the first window is not usable
+        # The rate limiter's first window is not usable.
+        story.at = round(random.uniform(20.0, 23.0), 3)
         story.isolate(others[0])
     story.burst([node], 8)
     story.heal()

@@ -1,13 +1,13 @@
-"""Random plans: the whole schedule of a run, drawn in advance from one seed.
+"""Generates the complete plan of a run from a seed, using swarm testing.
 
-No plan has every fault by default (swarm testing). A bug often needs one fault and the absence of
-another: a cluster in which everything fails at once never reaches a slow mistake. So each plan
-draws a *stratum* that decides which classes of faults it has: none, all, one, or each with a
-probability that is drawn too. Each class then draws its intensity, log-uniform. Users change data
-in every plan, because a fault without data under way tests little.
+A bug often requires one fault and the absence of another: a cluster in which everything fails
+constantly never reaches a bug that develops slowly. Each plan therefore picks a *stratum* that
+selects its fault classes: none, all, one, or each with a randomly chosen probability. Each class
+then picks a log-uniform intensity. Every plan includes writes, because a fault tests little unless
+data is in flight.
 
-Every purpose has its own random stream (`random_streams`): one class more or less, or one more draw
-within a class, does not change the others. The classes are in `fault_classes`.
+Every purpose has its own random stream (`random_streams`), so adding or removing a class, or a draw
+within a class, does not affect the rest. The classes are defined in `fault_classes`.
 
 Reference: Groce et al.: Swarm Testing (2012).
 """
@@ -41,7 +41,7 @@ from coterie.sim.search.fault_classes import (
     LATER,
     RUINOUS,
     WEATHER,
-    Scene,
+    FaultContext,
 )
 from coterie.sim.search.operations import operations, rare_operations, settings
 from coterie.sim.search.stories import STORIES
@@ -50,45 +50,47 @@ SIZES = {3: 6, 4: 5, 5: 6, 6: 3, 7: 2, 8: 1, 9: 1, 12: 1}
 """Weight of each number of nodes: small clusters find as many bugs, and sooner."""
 
 NODE_SECONDS = (60.0, 210.0)
-"""Range of nodes times virtual seconds in a run, which is what a run costs."""
+"""Range of node count times virtual seconds, which determines the cost of a run."""
 
 SETTLE_SECONDS = 120.0
-"""Virtual seconds in which the core must agree at the end: far more than any timing here needs."""
+"""Virtual time allowed for the core to converge. Far more than any generated timing needs."""
 
-EPISODES_MAX = 5
-"""Limit on the episodes of one class in a plan."""
+MAX_EPISODES_PER_CLASS = 5
+"""Maximum number of episodes per fault class in a plan."""
 
-EPISODE = (0.3, 15.0)
+EPISODE_SECONDS_RANGE = (0.3, 15.0)
 """Range of the length of an episode, in seconds."""
 
-RATES = (0.5, 8.0)
-"""Range of changes per second in the whole cluster: `sim/plans/workload.py` says why not more."""
+WRITE_RATE_RANGE = (0.5, 8.0)
+"""Range of cluster-wide writes per second. `sim/plans/workload.py` explains the upper bound."""
 
-SELDOM = 0.15
+DETECTOR_OVERRIDE_PROBABILITY = 0.15
 """Probability that each constant of failure detection is changed, in plans that change any."""
 
-RARE = 0.05
+RARE_CLASS_PROBABILITY = 0.05
 """Probability of each of the classes in `LATER`."""
 
-ALONE = {"crash": 15.0, "leave": 4.0, "pause": 2.0, "liar": 2.0}
-"""Weight of a class as the only one in a plan, where it is not 1: some invariants apply only to
-runs with one of these alone."""
+SOLE_CLASS_WEIGHTS = {"crash": 15.0, "leave": 4.0, "pause": 2.0, "liar": 2.0}
+"""Weights for choosing a plan's only fault class (default 1). Some invariants apply only to runs
+with just one of these classes.
+"""
 
-SAYINGS_MAX = 8
-"""Limit on broadcasts and queries in a plan. They come close together, because members repeat the
-latest number of a stream for minutes, and every new burst costs that again."""
+MAX_MESSAGING_STEPS = 8
+"""Maximum number of broadcasts and queries in a plan. They are sent close together because members
+re-announce a stream's latest sequence number for minutes after each burst.
+"""
 
-LARGE = 0.25
+LARGE_BROADCAST_PROBABILITY = 0.25
 """Probability that a plan has large broadcasts, each of which costs as much as a thousand others.
 """
 
-LARGE_MAX = 4
-"""Limit on them."""
+MAX_LARGE_BROADCASTS = 4
+"""Maximum number of large broadcasts in a plan."""
 
-SHARDED = 0.1
+SHARDED_MAP_PROBABILITY = 0.1
 """Probability that a plan has sharded maps."""
 
-DISMISSED = 0.3
+FORCE_LEAVE_PROBABILITY = 0.3
 """Probability that an operator forces a crashed member to leave."""
 
 RARE_OPERATIONS = 0.4
@@ -102,32 +104,32 @@ STORY_SIZES = {2: 1, 3: 6, 4: 3, 5: 1}
 
 
 def draw(seed: int) -> Plan:
-    """Draw the plan of a seed: the same in every process and on every machine."""
+    """Generate the plan for `seed`. The result is the same in every process and on every host."""
     size = stream(seed, "plan", "size")
     nodes = size.choices(list(SIZES), list(SIZES.values()))[0]
     seconds = round(min(60.0, max(12.0, between(size, *NODE_SECONDS) / nodes)), 1)
-    on, teller, story = classes(seed), stream(seed, "plan", "story"), list[Step]()
-    if on and teller.random() < STORY:
-        nodes = teller.choices(list(STORY_SIZES), list(STORY_SIZES.values()))[0]
-        tell = teller.choices(list(STORIES), list(STORIES.values()))[0]
-        story = tell(teller, [f"n{index}" for index in range(nodes)])
+    enabled, story_random, story = classes(seed), stream(seed, "plan", "story"), list[Step]()
+    if enabled and story_random.random() < STORY:
+        nodes = story_random.choices(list(STORY_SIZES), list(STORY_SIZES.values()))[0]
+        make_story = story_random.choices(list(STORIES), list(STORIES.values()))[0]
+        story = make_story(story_random, [f"n{index}" for index in range(nodes)])
         seconds = round(max(step.at for step in story) + 2.0, 1)
         # Many other faults would disturb the story, and some need three nodes.
-        kept = 0 if nodes < 3 else teller.choice([0, 0, 1, 2, 4])
-        on = {*teller.sample(sorted(on), min(kept, len(on)))}
-        if "expulsion" in on:
-            on.remove("expulsion")
+        kept = 0 if nodes < 3 else story_random.choice([0, 0, 1, 2, 4])
+        enabled = {*story_random.sample(sorted(enabled), min(kept, len(enabled)))}
+        if "expulsion" in enabled:
+            enabled.remove("expulsion")
     names = [f"n{index}" for index in range(nodes)]
-    weather: dict[str, float] = {}
+    background: dict[str, float] = {}
     for name, conditions in WEATHER.items():
-        if name in on:
-            weather |= conditions(stream(seed, "plan", name))
-    steps = users(stream(seed, "plan", "users"), names, seconds)
+        if name in enabled:
+            background |= conditions(stream(seed, "plan", name))
+    steps = write_steps(stream(seed, "plan", "users"), names, seconds)
     for name in EPISODES:
-        if name in on:
+        if name in enabled:
             steps += episodes(seed, name, names, seconds)
-    steps += speech(stream(seed, "plan", "speech"), names, seconds)
-    steps += large_speech(stream(seed, "plan", "large speech"), names, seconds)
+    steps += messaging_steps(stream(seed, "plan", "speech"), names, seconds)
+    steps += large_broadcasts(stream(seed, "plan", "large speech"), names, seconds)
     steps += batches(stream(seed, "plan", "batches"), names, seconds)
     steps += coordination(stream(seed, "plan", "coordination"), names, seconds)
     steps += limits(stream(seed, "plan", "limits"), names, seconds)
@@ -135,23 +137,23 @@ def draw(seed: int) -> Plan:
     steps += sessions(stream(seed, "plan", "sessions"), names, seconds)
     spread = sharded_maps(stream(seed, "plan", "sharded maps"), names, seconds)
     steps += spread
-    steps += dismissals(stream(seed, "plan", "operators"), steps, names, seconds)
+    steps += force_leaves(stream(seed, "plan", "operators"), steps, names, seconds)
     steps += operations(stream(seed, "plan", "operations"), names, seconds)
-    if on or story:
-        steps += settings(stream(seed, "plan", "settings"), names, seconds, on)
+    if enabled or story:
+        steps += settings(stream(seed, "plan", "settings"), names, seconds, enabled)
     lowered = thresholds(stream(seed, "plan", "thresholds"), REPLICATION_THRESHOLDS)
     rare = stream(seed, "plan", "rare operations")
-    if (on or story) and rare.random() < RARE_OPERATIONS:
+    if (enabled or story) and rare.random() < RARE_OPERATIONS:
         steps += rare_operations(rare, names, seconds, steps + story)
         lowered |= thresholds(rare, OTHER_THRESHOLDS)
     return Plan(
         nodes=nodes,
         seconds=seconds,
         seed=seed,
-        faults=Faults(**weather),
-        timing=timing(stream(seed, "plan", "timing"), patient=not on)
+        faults=Faults(**background),
+        timing=timing(stream(seed, "plan", "timing"), conservative=not enabled)
         | horizon(stream(seed, "plan", "horizon"))
-        | (moving(stream(seed, "plan", "moving shards")) if spread else {}),
+        | (migration_delay(stream(seed, "plan", "moving shards")) if spread else {}),
         thresholds=lowered,
         settle=SETTLE_SECONDS,
         steps=tuple(sorted(steps + story, key=lambda step: step.at)),
@@ -159,24 +161,26 @@ def draw(seed: int) -> Plan:
 
 
 def classes(seed: int) -> set[str]:
-    """Draw the classes of faults of a plan."""
+    """Choose the fault classes for `seed`."""
     random = stream(seed, "plan", "stratum")
     stratum = random.random()
     every = [name for name in (*WEATHER, *EPISODES) if name not in LATER]
     if stratum < 0.1:
         return set()
-    later = {name for name in LATER if stream(seed, "plan", "on", name).random() < RARE}
+    later = {
+        name for name in LATER if stream(seed, "plan", "on", name).random() < RARE_CLASS_PROBABILITY
+    }
     if later:
         alone = stratum < 0.25
         others = set() if alone else _several(seed, stratum, random, every)
         return (others - FORGETFUL if "expulsion" in later else others) | later
     if stratum < 0.25:
-        return {random.choices(every, [ALONE.get(name, 1.0) for name in every])[0]}
+        return {random.choices(every, [SOLE_CLASS_WEIGHTS.get(name, 1.0) for name in every])[0]}
     return _several(seed, stratum, random, every)
 
 
 def _several(seed: int, stratum: float, random: Random, every: list[str]) -> set[str]:
-    """Draw classes that a plan has together."""
+    """Choose a combination of fault classes."""
     # Checkers accept lost data after a disk fault, so frequent disk faults would hide other bugs.
     chance = 1.0 if stratum < 0.4 else random.choice([0.1, 0.25, 0.5])
     return {
@@ -187,23 +191,23 @@ def _several(seed: int, stratum: float, random: Random, every: list[str]) -> set
 
 
 def episodes(seed: int, name: str, names: list[str], seconds: float) -> list[Step]:
-    """Draw the episodes of one class: steps that begin and end each, all within the run."""
+    """Generate the start and end steps for the episodes of class `name`, all within the run."""
     steps: list[Step] = []
-    count = amount(stream(seed, "plan", name), 1, EPISODES_MAX)
+    count = amount(stream(seed, "plan", name), 1, MAX_EPISODES_PER_CLASS)
     for number in range(count):
         random = stream(seed, "plan", name, number)
         begin = moment(random, 1.0, seconds - 1.0)
-        end = min(round(begin + between(random, *EPISODE), 3), seconds)
-        first, last = EPISODES[name](Scene(random, names, f"{name} {number}"))
+        end = min(round(begin + between(random, *EPISODE_SECONDS_RANGE), 3), seconds)
+        first, last = EPISODES[name](FaultContext(random, names, f"{name} {number}"))
         steps += [Step(begin, do, arguments) for do, arguments in first]
         steps += [Step(end, do, arguments) for do, arguments in last]
     return steps
 
 
-def timing(random: Random, *, patient: bool) -> dict[str, float]:
-    """Draw the timing: in half of the plans the defaults, else some constants in a sane range.
+def timing(random: Random, *, conservative: bool) -> dict[str, float]:
+    """Generate timing overrides: none in half of the plans, otherwise a few plausible values.
 
-    With `patient`, no time-out is too short for a cluster without faults.
+    If `conservative` is true, every timeout is long enough for a fault-free cluster.
     """
     interval = round(between(random, 0.4, 2.0), 2)
     drawn: dict[str, Callable[[], float]] = {
@@ -223,16 +227,19 @@ def timing(random: Random, *, patient: bool) -> dict[str, float]:
     values |= {"probe_interval": interval, "probe_timeout": round(interval / 2, 3)}
     kept = {name: random.random() < 0.4 for name in drawn}
     kept |= dict.fromkeys(["probe_interval", "probe_timeout"], random.random() < 0.5)
-    values |= seldom(random, patient=patient)
-    kept |= {name: random.random() < SELDOM for name in values if name not in kept}
+    values |= detector_settings(random, conservative=conservative)
+    kept |= {
+        name: random.random() < DETECTOR_OVERRIDE_PROBABILITY for name in values if name not in kept
+    }
     found = {} if usual else {name: value for name, value in values.items() if kept[name]}
-    if "reap_after" in found:  # no draw of its own, so that seeds still mean the same plans
+    # Derive this value instead of drawing it, so that existing seeds keep their plans.
+    if "reap_after" in found:
         found["hide_services_after"] = round(found["reap_after"] / 2, 1)
     return found
 
 
 def horizon(random: Random) -> dict[str, float]:
-    """Draw a horizon that faults can outlast, in a fifth of the plans."""
+    """Generate a horizon that faults can outlast, in a fifth of the plans."""
     drawn = random.random()
     if drawn < 0.12:
         return {"horizon": round(between(random, 1.0, 15.0), 1)}
@@ -240,7 +247,7 @@ def horizon(random: Random) -> dict[str, float]:
 
 
 def thresholds(random: Random, table: Mapping[str, Threshold]) -> dict[str, float]:
-    """Draw lower thresholds: none, some, or most of them."""
+    """Generate lower values for none, some or most of the thresholds in `table`."""
     share = random.choice([0.0, 0.3, 0.6, 0.9])
     return {
         name: amount(random, low, int(high))
@@ -251,15 +258,15 @@ def thresholds(random: Random, table: Mapping[str, Threshold]) -> dict[str, floa
     }
 
 
-def seldom(random: Random, *, patient: bool) -> dict[str, float]:
-    """Draw the constants of failure detection; some parts of it may be switched off."""
+def detector_settings(random: Random, *, conservative: bool) -> dict[str, float]:
+    """Generate failure detector settings, which may disable some of its features."""
     usual = Timing.lan()
-    least = usual.suspicion_min / SECOND if patient else 1.0
+    minimum = usual.suspicion_min / SECOND if conservative else 1.0
     return {
         "coordinated": random.random() < 0.5,
-        # The shortest time-out that is drawn above is 0.2 s.
-        "probe_timeout_min": round(between(random, 0.1 if patient else 0.02, 0.2), 3),
-        "suspicion_min": round(between(random, least, 4.0), 2),
+        # The shortest probe timeout that `timing` generates is 0.2 s.
+        "probe_timeout_min": round(between(random, 0.1 if conservative else 0.02, 0.2), 3),
+        "suspicion_min": round(between(random, minimum, 4.0), 2),
         "suspicion_factor": round(between(random, 1.0, 10.0), 1),
         "confirmations": random.randint(1, 4),
         "witnesses": random.randint(0, 4),
@@ -272,111 +279,108 @@ def seldom(random: Random, *, patient: bool) -> dict[str, float]:
     }
 
 
-# Users.
+# Workload.
 
 
-def users(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Draw the changes of data during the run; in half of the plans, one type gets most of them."""
+def write_steps(random: Random, names: list[str], seconds: float) -> list[Step]:
+    """Generate the writes. In half of the plans, most writes go to a single data type."""
     kinds = [*WORK]
     mix = [1.0] * len(kinds)
     if random.random() < 0.5:
         mix[random.randrange(len(kinds))] = 2.0 * len(kinds)
-    rate = between(random, *RATES)
+    rate = between(random, *WRITE_RATE_RANGE)
     keys = random.randint(2, 20)
     growing = random.uniform(0.4, 0.8)
     steps: list[Step] = []
-    for at in moments(seconds, lambda: random.expovariate(rate)):
+    for at in step_times(seconds, lambda: random.expovariate(rate)):
         kind, more = random.choices(kinds, mix)[0], random.random() < growing
         steps.append(Step(at, *change(random, kind, random.randrange(keys), names, more=more)))
     return steps
 
 
-def moments(seconds: float, pause: Callable[[], float]) -> Iterator[float]:
-    """The times of steps during a run, with these pauses between them."""
+def step_times(seconds: float, next_interval: Callable[[], float]) -> Iterator[float]:
+    """Yield step times up to `seconds`, separated by intervals from `next_interval`."""
     at = 0.5
-    while round(at := at + pause(), 3) < seconds:
+    while round(at := at + next_interval(), 3) < seconds:
         yield round(at, 3)
 
 
 def sessions(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Draw the sessions that begin during the run; most end within it."""
+    """Generate sessions, most of which expire during the run."""
     steps = []
-    for at in moments(seconds, lambda: random.expovariate(0.5)):
+    for at in step_times(seconds, lambda: random.expovariate(0.5)):
         given = {"node": random.choice(names), "visitor": f"visitor-{random.randrange(8)}"}
         steps.append(Step(at, "visit", given | {"seconds": round(between(random, 1.0, 60.0), 1)}))
     return steps
 
 
 def batches(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Draw changes of several values together, of which some come close together."""
-    times = moments(seconds, lambda: random.expovariate(random.choice([0.5, 50.0])))
+    """Generate multi-value writes, some in quick succession."""
+    times = step_times(seconds, lambda: random.expovariate(random.choice([0.5, 50.0])))
     return [Step(at, *together(random, names)) for at in times]
 
 
-def speech(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Draw broadcasts and queries."""
+def messaging_steps(random: Random, names: list[str], seconds: float) -> list[Step]:
+    """Generate broadcasts and queries."""
     steps: list[Step] = []
     at = moment(random, 0.5, seconds - 1.0)
-    for _ in range(amount(random, 1, SAYINGS_MAX)):
+    for _ in range(amount(random, 1, MAX_MESSAGING_STEPS)):
         steps.append(Step(round(min(at, seconds), 3), *saying(random, names)))
         at += random.expovariate(2.0)
     return steps
 
 
 def coordination(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Draw arrivals and departures of entries, and candidates that come and go, in half of the
-    plans.
-    """
+    """Generate presence and election changes, in half of the plans."""
     rate = between(random, 0.2, 2.0)
     if random.random() < 0.5:
         return []
-    times = moments(seconds, lambda: random.expovariate(rate))
+    times = step_times(seconds, lambda: random.expovariate(rate))
     return [Step(at, *meeting(random, names)) for at in times]
 
 
 def services(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Draw registrations of services, and their ends, in a third of the plans."""
+    """Generate service registrations and deregistrations, in a third of the plans."""
     rate = between(random, 0.1, 2.0)
     if random.random() < 2 / 3:
         return []
-    times = moments(seconds, lambda: random.expovariate(rate))
+    times = step_times(seconds, lambda: random.expovariate(rate))
     return [Step(at, *offering(random, names)) for at in times]
 
 
 def sharded_maps(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Draw reads and writes of sharded maps, in few plans: each member then has a thousand copies
-    to compare. In half of these, members are in zones.
+    """Generate reads and writes of sharded maps, with zones in half of the cases.
+
+    Few plans have sharded maps, because each member must then sync a thousand shard replicas.
     """
     steps: list[Step] = []
-    if random.random() >= SHARDED:
+    if random.random() >= SHARDED_MAP_PROBABILITY:
         return steps
     zones = random.choice([1, 1, 2, 3])
     for number, name in enumerate(names if zones > 1 else ()):
         steps.append(Step(0.5, "set_tags", {"node": name, "tags": {"zone": str(number % zones)}}))
     rate = between(random, 2.0, 20.0)
-    for at in moments(seconds, lambda: random.expovariate(rate)):
+    for at in step_times(seconds, lambda: random.expovariate(rate)):
         do, given = spreading(random, names)
         steps.append(Step(at, do, given))
-        if (
-            given["verb"] in ("put", "delete") and random.random() < 0.5
-        ):  # who writes looks what is there
+        if given["verb"] in ("put", "delete") and random.random() < 0.5:  # Read back after a write.
             soon = round(at + between(random, 0.01, 1.0), 3)
             steps.append(Step(soon, do, given | {"verb": "get"}))
     return steps
 
 
-def moving(random: Random) -> dict[str, float]:
-    """Draw how long shards wait until they move: usually longer than a run lasts."""
+def migration_delay(random: Random) -> dict[str, float]:
+    """Generate a short shard migration delay. The default is longer than a run."""
     return {"move_after": round(between(random, 1.0, 30.0), 1)}
 
 
-def large_speech(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Draw broadcasts that are larger than a datagram."""
+def large_broadcasts(random: Random, names: list[str], seconds: float) -> list[Step]:
+    """Generate broadcasts that are larger than a datagram."""
     steps: list[Step] = []
-    if random.random() >= LARGE:
+    if random.random() >= LARGE_BROADCAST_PROBABILITY:
         return steps
     at = moment(random, 0.5, seconds - 1.0)
-    for number in range(random.randint(1, LARGE_MAX)):
+    for number in range(random.randint(1, MAX_LARGE_BROADCASTS)):
         given = {"node": random.choice(names), "topic": "film", "payload": number}
         given["size"] = amount(random, 1000, SIZE_MAX)
         steps.append(Step(round(min(at, seconds), 3), "broadcast", given))
@@ -385,7 +389,7 @@ def large_speech(random: Random, names: list[str], seconds: float) -> list[Step]
 
 
 def limits(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Draw uses of limits, for a while, in a third of the plans: more than are admitted."""
+    """Generate a period of requests that exceed a rate limit, in a third of the plans."""
     steps: list[Step] = []
     at = random.uniform(0.0, seconds)
     end = min(seconds, at + random.uniform(5.0, 60.0))
@@ -396,11 +400,11 @@ def limits(random: Random, names: list[str], seconds: float) -> list[Step]:
     return steps
 
 
-def dismissals(random: Random, steps: list[Step], names: list[str], seconds: float) -> list[Step]:
-    """Draw `force_leave` steps for members that crashed before."""
+def force_leaves(random: Random, steps: list[Step], names: list[str], seconds: float) -> list[Step]:
+    """Generate `force_leave` steps for members that crashed earlier."""
     made: list[Step] = []
     for step in steps:
-        if step.do == "crash" and random.random() < DISMISSED:
+        if step.do == "crash" and random.random() < FORCE_LEAVE_PROBABILITY:
             at, node = step.at + between(random, 1.0, 12.0), step.arguments["node"]
             by = random.choice([name for name in names if name != node])
             if at < seconds:

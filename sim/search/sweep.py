@@ -1,7 +1,7 @@
-"""Plays the plans of many seeds in many processes, and returns the result of each as plain data.
+"""Runs the plans of many seeds in parallel and returns each result as plain data.
 
-Seeds are sent to the workers in batches. A worker is spawned, not forked, so it inherits no memory
-of the first process. Between two runs it checks whether the sweep was stopped.
+Seeds are sent to the workers in batches. Workers are spawned rather than forked, so they inherit no
+state from the parent. Between runs, a worker checks whether the sweep has been stopped.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from coterie.sim.plans.runner import play
 from coterie.sim.search.coverage import Marks
 from coterie.sim.search.swarm import draw
 
-BATCH = 5
-"""Limit on the seeds in a batch."""
+MAX_BATCH_SEEDS = 5
+"""Maximum number of seeds in a batch."""
 
 Row = dict[str, Any]
 """The result of one seed: see `row`."""
@@ -39,23 +39,25 @@ Batches = Iterable[Sequence[int]]
 
 
 class WorkersLostError(SimError):
-    """Worker processes died: the seeds that they were playing have no result."""
+    """A worker process died, so its seeds have no result."""
 
 
 class UnreachableError(SimError):
-    """No usable Dask cluster answers at the address."""
+    """No usable Dask cluster responded at the address."""
 
 
 def row(seed: int) -> Row:
-    """Play the plan of a seed. An exception from our own code counts as a failure."""
+    """Run the plan for `seed` and return the result. An unexpected exception counts as a
+    failure.
+    """
     plan = draw(seed)
     marks = Marks(plan)
     began = perf_counter()
     result: Row = {"version": VERSION, "seed": seed, "verdict": "held"}
     try:
         outcome = play(plan, begin=marks.begin)
-        met = marks.of(outcome)
-    except Exception as error:  # noqa: BLE001  # whatever it is, the row must name the seed
+        reached = marks.of(outcome)
+    except Exception as error:  # noqa: BLE001  # The row must identify the seed for any error.
         result |= {"verdict": "crashed", "invariant": NO_CRASH.name, "words": NO_CRASH.words}
         where = traceback.extract_tb(error.__traceback__)[-1]
         detail = f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})"
@@ -69,38 +71,39 @@ def row(seed: int) -> Row:
         "messages": outcome.simulation.messages,
         "virtual_seconds": outcome.simulation.now,
         "wall_seconds": round(outcome.wall_seconds, 3),
-        "marks": met,
+        "marks": reached,
         "checks": dict(sorted(report.checks.items())),
         "exemptions": dict(sorted(report.exemptions.items())),
     }
 
 
-def batch(seeds: Sequence[int], go_on: bool, stopped: Callable[[], bool]) -> list[Row]:
-    """Play a batch until the sweep is stopped or, unless `go_on`, a seed fails."""
+def batch(seeds: Sequence[int], keep_going: bool, stopped: Callable[[], bool]) -> list[Row]:
+    """Run `seeds` until the sweep is stopped or, unless `keep_going` is set, a seed fails."""
     rows: list[Row] = []
     for seed in seeds:
         if stopped():
             break
         rows.append(row(seed))
-        gc.collect()  # between runs, not during one: a run creates and drops its whole heap
-        if rows[-1]["verdict"] != "held" and not go_on:
+        # Collect only between runs, because each run discards its entire heap.
+        gc.collect()
+        if rows[-1]["verdict"] != "held" and not keep_going:
             break
     return rows
 
 
 def batches(seeds: Sequence[int], jobs: int) -> list[Sequence[int]]:
-    """Split the seeds, in order, into batches so small that every job gets several."""
-    size = max(1, min(BATCH, len(seeds) // (4 * jobs)))
+    """Split `seeds`, in order, into batches small enough that every job gets several."""
+    size = max(1, min(MAX_BATCH_SEEDS, len(seeds) // (4 * jobs)))
     return [seeds[start : start + size] for start in range(0, len(seeds), size)]
 
 
-# Processes of this machine.
+# Local workers.
 
 _stop: Event | None = None
 
 
-def _begin(stop: Event) -> None:
-    """Prepare a worker. Ctrl-C reaches all processes, and only the first one handles it."""
+def _init_worker(stop: Event) -> None:
+    """Initialize a worker. Ctrl-C reaches every process, but only the parent handles it."""
     global _stop  # noqa: PLW0603  # set once, before any batch comes
     _stop = stop
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -108,14 +111,16 @@ def _begin(stop: Event) -> None:
     gc.freeze()
 
 
-def _batch(seeds: Sequence[int], go_on: bool) -> list[Row]:
-    return batch(seeds, go_on, lambda: _stop is not None and _stop.is_set())
+def _batch(seeds: Sequence[int], keep_going: bool) -> list[Row]:
+    return batch(seeds, keep_going, lambda: _stop is not None and _stop.is_set())
 
 
 @contextmanager
-def _shielded() -> Iterator[None]:
-    """Block SIGINT while a worker is started. The worker inherits the blocked signal; otherwise a
-    Ctrl-C before `_begin` would print a traceback.
+def _sigint_blocked() -> Iterator[None]:
+    """Block SIGINT while a worker starts.
+
+    The worker inherits the signal mask. Otherwise, a Ctrl-C before `_init_worker` would print a
+    traceback.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
@@ -124,28 +129,28 @@ def _shielded() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def here(work: Batches, jobs: int, *, go_on: bool) -> Rows:
-    """Play the batches in processes of this machine.
+def run_locally(work: Batches, jobs: int, *, keep_going: bool) -> Rows:
+    """Run the batches in local worker processes.
 
-    Closing the generator stops each worker after its current seed. So does Ctrl-C, after which the
-    finished rows still arrive. `WorkersLostError` when a worker died.
+    Closing the generator stops each worker after its current seed. Ctrl-C does the same, but still
+    yields the finished rows. Raises `WorkersLostError` if a worker dies.
     """
     context = multiprocessing.get_context("spawn")
     stop = context.Event()
     rest = iter(work)
-    with ProcessPoolExecutor(jobs, context, _begin, (stop,)) as pool:
-        # Two batches per worker and no more: at the end, waiting ones have to be cancelled.
+    with ProcessPoolExecutor(jobs, context, _init_worker, (stop,)) as pool:
+        # Queue only two batches per worker, because pending batches must be cancelled on exit.
         running: set[Future[list[Row]]] = set()
         try:
             for seeds in islice(rest, 2 * jobs):
-                with _shielded():
-                    running.add(pool.submit(_batch, seeds, go_on))
+                with _sigint_blocked():
+                    running.add(pool.submit(_batch, seeds, keep_going))
             while running:
                 done, running = wait(running, return_when=FIRST_COMPLETED)
                 for future in done:
                     for seeds in islice(rest, 1):
-                        with _shielded():
-                            running.add(pool.submit(_batch, seeds, go_on))
+                        with _sigint_blocked():
+                            running.add(pool.submit(_batch, seeds, keep_going))
                     yield future.result()
         except KeyboardInterrupt:
             stop.set()
@@ -159,22 +164,22 @@ def here(work: Batches, jobs: int, *, go_on: bool) -> Rows:
             stop.set()
 
 
-# A cluster of machines.
+# Dask workers.
 
-CONNECT_SECONDS_MAX = 10.0
-"""Limit on the real seconds until a Dask cluster answers."""
-
-
-def _remote(seeds: Sequence[int], go_on: bool) -> list[Row]:
-    return batch(seeds, go_on, lambda: False)
+DASK_CONNECT_TIMEOUT_SECONDS = 10.0
+"""Timeout for connecting to a Dask cluster."""
 
 
-def there(work: Batches, address: str, jobs: int, *, go_on: bool) -> Rows:
-    """Play the batches on the workers of a Dask cluster.
+def _remote(seeds: Sequence[int], keep_going: bool) -> list[Row]:
+    return batch(seeds, keep_going, lambda: False)
 
-    The address `local` starts a cluster of `jobs` processes on this machine. `UnreachableError`
-    when no cluster answers, when it stops, or when its workers have no coterie;
-    `ModuleNotFoundError` when the extra is not installed.
+
+def run_on_dask(work: Batches, address: str, jobs: int, *, keep_going: bool) -> Rows:
+    """Run the batches on a Dask cluster. The address `local` starts `jobs` local processes.
+
+    Raises:
+        UnreachableError: The cluster is unreachable or stops, or its workers cannot import coterie.
+        ModuleNotFoundError: The `dask` extra is not installed.
     """
     from distributed import CancelledError, as_completed
     from distributed.scheduler import KilledWorker
@@ -182,7 +187,7 @@ def there(work: Batches, address: str, jobs: int, *, go_on: bool) -> Rows:
     with ExitStack() as stack:
         client = _client(stack, address, jobs)
         try:
-            futures = client.map(_remote, list(work), go_on=go_on, pure=False)
+            futures = client.map(_remote, list(work), keep_going=keep_going, pure=False)
             for future in as_completed(futures, loop=client.loop):
                 yield future.result()
         except (OSError, ImportError, CancelledError, KilledWorker) as error:
@@ -201,7 +206,9 @@ def _client(stack: ExitStack, address: str, jobs: int) -> Any:
         if address == "local":
             cluster = LocalCluster(jobs, threads_per_worker=1, dashboard_address=None)
             where = stack.enter_context(cluster)
-        return stack.enter_context(Client(where, timeout=CONNECT_SECONDS_MAX, set_as_default=False))
+        return stack.enter_context(
+            Client(where, timeout=DASK_CONNECT_TIMEOUT_SECONDS, set_as_default=False)
+        )
     except (OSError, ValueError) as error:  # ValueError: an unknown kind of address
         raise _unreachable(address, error) from None
 

@@ -1,4 +1,4 @@
-"""A program on a simulated cluster in which much goes wrong, for tests that compare its runs."""
+"""An application on a faulty simulated cluster, used by tests that compare runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROUGH = Faults(loss=0.05, duplicate=0.05, reorder=0.05, corrupt=0.02, jitter=0.0
 
 
 async def clerk(node: Node) -> None:
-    """Beside every node: it watches, it writes, and now and then it waits for others."""
+    """Watch, write and occasionally sync on `node`."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_count, node)
         for number in range(20):
@@ -37,7 +37,7 @@ async def _count(node: Node) -> None:
 
 
 async def story() -> int:
-    """A partition, a crash and a return; the visits that all agree on in the end."""
+    """Run a partition, a crash and restarts, and return the converged visit count."""
     async with SimulatedCluster(nodes=4, faults=ROUGH, program=clerk) as cluster:
         await trio.sleep(5)
         cluster.partition({"n0", "n1"}, {"n2", "n3"})
@@ -56,7 +56,7 @@ async def story() -> int:
 
 
 def main() -> None:
-    """Print what tells two runs apart."""
+    """Print the trace hash and result for two seeds."""
     for seed in (1, 2):
         outcome = run(story, seed=seed)
         print(seed, outcome.trace_hash, outcome.value, outcome.seconds)

@@ -1,4 +1,4 @@
-"""The pytest plugin, in suites of its own: with pytest as it comes, and under pytest-trio."""
+"""Tests for the pytest plugin, run in separate suites with and without pytest-trio."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ def test_needs_no_cluster():
 """
 
 
-ALONE = ("-p", "no:trio", "-p", "no:hypothesispytest", "-p", "no:anyio")
-"""Without the plugins of others that take as long to load as all the rest."""
+WITHOUT_SLOW_PLUGINS = ("-p", "no:trio", "-p", "no:hypothesispytest", "-p", "no:anyio")
+"""Options that disable third-party plugins, which would double the startup time."""
 
 
 def suite(directory: Path, text: str, *options: str) -> subprocess.CompletedProcess[str]:
-    """Run a suite of its own, as somebody who installed coterie would."""
+    """Run `text` as a separate test suite, as a user of coterie would."""
     (directory / "pytest.ini").write_text("[pytest]\naddopts = --strict-markers -ra\n")
     (directory / "test_suite.py").write_text(text)
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-p", "no:schemathesis"]
@@ -59,13 +59,13 @@ def suite(directory: Path, text: str, *options: str) -> subprocess.CompletedProc
         pytest.param(["-o", "trio_mode=true"], marks=pytest.mark.long),
     ],
 )
-def test_the_fixture_works_with_and_without_pytest_trio(tmp_path: Path, options: list[str]) -> None:
+def test_fixture_works_with_and_without_pytest_trio(tmp_path: Path, options: list[str]) -> None:
     done = suite(tmp_path, SUITE, *options)
     assert "4 passed" in done.stdout, done.stdout + done.stderr
 
 
-def test_a_failing_test_tells_its_seed_and_how_to_see_it_again(tmp_path: Path) -> None:
-    done = suite(tmp_path, SUITE, "--sim-seed", "7", *ALONE)
+def test_failure_reports_the_seed_and_replay_command(tmp_path: Path) -> None:
+    done = suite(tmp_path, SUITE, "--sim-seed", "7", *WITHOUT_SLOW_PLUGINS)
     assert done.returncode == 1
     test = "'test_suite.py::test_fails_on_odd_seeds[seed=7]'"
     assert f"seed 7; again: pytest --sim-seed 7 {test}" in done.stdout
@@ -81,9 +81,7 @@ def test_a_failing_test_tells_its_seed_and_how_to_see_it_again(tmp_path: Path) -
         ["--sim-seed", "5:8"],
     ],
 )
-def test_the_command_that_a_failure_tells_brings_it_back(
-    tmp_path: Path, options: list[str]
-) -> None:
+def test_replay_command_reproduces_the_failure(tmp_path: Path, options: list[str]) -> None:
     text = """
 import pytest
 
@@ -92,15 +90,15 @@ import pytest
 def test_fails(simulated_cluster, word):
     assert simulated_cluster.seed != 7 or word == "flour"
 """
-    done = suite(tmp_path, text, *options, *ALONE)
+    done = suite(tmp_path, text, *options, *WITHOUT_SLOW_PLUGINS)
     (command,) = re.findall(r"seed 7; again: pytest (.*)", done.stdout)
-    again = suite(tmp_path, text, *shlex.split(command), *ALONE)
+    again = suite(tmp_path, text, *shlex.split(command), *WITHOUT_SLOW_PLUGINS)
     assert "1 failed" in again.stdout
     assert "seed 7; again: " in again.stdout
 
 
 @pytest.mark.long
-def test_a_mark_without_a_number_is_refused(tmp_path: Path) -> None:
+def test_seed_mark_requires_one_number(tmp_path: Path) -> None:
     text = """
 import pytest
 
@@ -116,13 +114,13 @@ def test_two(simulated_cluster):
 def test_named(simulated_cluster):
     pass
 """
-    done = suite(tmp_path, text, *ALONE)
+    done = suite(tmp_path, text, *WITHOUT_SLOW_PLUGINS)
     assert "the mark sim_seed takes one number" in done.stdout
     assert len(re.findall(r"^ERROR .*: the mark sim_seed", done.stdout, re.MULTILINE)) == 3
 
 
-def test_a_range_of_seeds_runs_each_simulated_test_with_each(tmp_path: Path) -> None:
-    done = suite(tmp_path, SUITE, "--sim-seed", "0:4", "-k", "not own", *ALONE)
+def test_seed_range_parametrizes_simulated_tests(tmp_path: Path) -> None:
+    done = suite(tmp_path, SUITE, "--sim-seed", "0:4", "-k", "not own", *WITHOUT_SLOW_PLUGINS)
     assert "2 failed, 7 passed" in done.stdout, done.stdout
     for seed in (1, 3):
         assert f"FAILED test_suite.py::test_fails_on_odd_seeds[seed={seed}]" in done.stdout
@@ -131,20 +129,20 @@ def test_a_range_of_seeds_runs_each_simulated_test_with_each(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     "seeds", ["4:4", *(pytest.param(each, marks=pytest.mark.long) for each in ("seven", "1:2:3"))]
 )
-def test_seeds_that_are_none_are_refused_before_anything_runs(tmp_path: Path, seeds: str) -> None:
-    done = suite(tmp_path, SUITE, "--sim-seed", seeds, *ALONE)
+def test_invalid_seed_option_is_a_usage_error(tmp_path: Path, seeds: str) -> None:
+    done = suite(tmp_path, SUITE, "--sim-seed", seeds, *WITHOUT_SLOW_PLUGINS)
     assert done.returncode == pytest.ExitCode.USAGE_ERROR
     assert f"--sim-seed is a number or a range like 0:50, not '{seeds}'" in done.stderr
 
 
 @pytest.mark.long
-def test_an_async_test_is_told_to_be_a_plain_function(tmp_path: Path) -> None:
+def test_async_test_is_rejected_with_a_hint(tmp_path: Path) -> None:
     text = "async def test_it(simulated_cluster):\n    simulated_cluster(lambda cluster: None)\n"
     done = suite(tmp_path, text, "-o", "trio_mode=true")
-    assert "begin it in a plain function" in done.stdout
+    assert "call it from a synchronous function" in done.stdout
 
 
-def test_a_suite_without_clusters_loads_nothing_of_ours_but_the_plugin(tmp_path: Path) -> None:
+def test_unused_plugin_imports_no_other_coterie_modules(tmp_path: Path) -> None:
     text = """
 import sys
 
@@ -152,12 +150,12 @@ def test_nothing_is_there():
     ours = {name for name in sys.modules if name.startswith(("coterie", "nacl"))}
     assert ours == {"coterie_pytest"}
 """
-    done = suite(tmp_path, text, *ALONE)
+    done = suite(tmp_path, text, *WITHOUT_SLOW_PLUGINS)
     assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.long
-def test_the_example_of_an_application_passes() -> None:
+def test_example_application_tests_pass() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "examples/reservation", "--sim-seed", "0:5"],
         cwd=ROOT,

@@ -1,4 +1,4 @@
-"""The gate of determinism: it is green, and every planted leak turns it red."""
+"""The determinism check passes on real plans and detects every planted source of nondeterminism."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coterie.sim.search.swarm import draw
 from tests.sim.plans import drawn
 
 SWARM = (0, 1, 2, 4, 5, 6, 8, 10, 15, 18, 25, 28, 32, 41, 70, 106, 117, 128)
-"""Seeds of sweeps, with which everything happens that can be drawn (a test says so)."""
+"""Sweep seeds that together cover every generated action and fault, as a test below verifies."""
 
 HAND_MADE = {"fate", "skew", "partition", "heal"}
 """The actions that no plan draws. Only `shrink` adds `fate`; plans use `jump`, `sever` and
@@ -29,14 +29,13 @@ def plans() -> list[Plan]:
 
 
 @pytest.mark.parametrize("number", [2, pytest.param(13, marks=pytest.mark.long)])
-def test_the_same_plans_give_the_same_hashes_in_every_process(
-    plans: list[Plan], number: int
-) -> None:
-    assert differences(plans[:number]) == []  # the last are for the test below, and take long
+def test_trace_hashes_match_across_processes(plans: list[Plan], number: int) -> None:
+    # The remaining plans are slow and are only needed by the coverage test below.
+    assert differences(plans[:number]) == []
 
 
 @pytest.mark.long
-def test_whatever_can_go_wrong_does_in_these_plans(plans: list[Plan]) -> None:
+def test_plans_cover_every_fault_and_action(plans: list[Plan]) -> None:
     met: dict[str, int] = {}
     for plan in plans:
         marks = Marks(plan)
@@ -49,21 +48,21 @@ def test_whatever_can_go_wrong_does_in_these_plans(plans: list[Plan]) -> None:
     "leak", [LEAKS[0], *(pytest.param(leak, marks=pytest.mark.long) for leak in LEAKS[1:])]
 )
 @pytest.mark.long
-def test_a_planted_leak_turns_it_red(plans: list[Plan], leak: str) -> None:
+def test_planted_nondeterminism_is_detected(plans: list[Plan], leak: str) -> None:
     found = differences(plans[:1], leak)
     assert found
     assert all(each.expected != each.found for each in found)
 
 
-def test_there_are_leaks_by_hashes_by_addresses_and_by_the_garbage_collector() -> None:
+def test_canaries_cover_hash_order_id_order_and_finalizers() -> None:
     assert {"set-order", "id-order", "finaliser"} <= set(LEAKS)
 
 
-def test_a_process_that_fails_is_no_answer(plans: list[Plan]) -> None:
+def test_failed_child_process_raises(plans: list[Plan]) -> None:
     with pytest.raises(RuntimeError, match="0 of 1 plans"):
         differences(plans[:1], "no-such-canary")
 
 
-def test_assertions_are_off_in_one_process_and_the_heap_is_another_in_two() -> None:
+def test_variants_include_optimized_mode_and_perturbed_heaps() -> None:
     assert [variant.flags for variant in VARIANTS].count(("-O",)) == 1
     assert len({variant.perturbed for variant in VARIANTS} - {0}) == 2

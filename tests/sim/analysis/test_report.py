@@ -1,4 +1,4 @@
-"""The page of a run: its data against the run itself, and what a real browser makes of it."""
+"""Tests for the data in the HTML report and its rendering in a real browser."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ import pytest
 
 from coterie.gossip.wire.messages import Delta
 from coterie.sim.analysis import report as module
-from coterie.sim.analysis.report import described, head, page, picture, report
+from coterie.sim.analysis.report import describe_message, diagram_data, page, report, run_metadata
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.trace import Kind, Record
 from coterie.sim.errors import InvariantViolation
@@ -46,7 +46,7 @@ PLAN = Plan(nodes=5, seconds=30.0, seed=7, steps=STEPS, faults=Faults(loss=0.1, 
 
 
 @pytest.fixture(scope="module")
-def shown() -> tuple[Outcome, str]:
+def rendered() -> tuple[Outcome, str]:
     return report(PLAN, "coterie sim report a-plan.toml")
 
 
@@ -60,28 +60,29 @@ def data_of(text: str) -> dict[str, Any]:
 # The data.
 
 
-def test_looking_leaves_no_trace(shown: tuple[Outcome, str]) -> None:
-    assert shown[0].trace_hash == play(PLAN).trace_hash == data_of(shown[1])["trace_hash"]
+def test_sampling_does_not_change_the_trace(rendered: tuple[Outcome, str]) -> None:
+    assert rendered[0].trace_hash == play(PLAN).trace_hash == data_of(rendered[1])["trace_hash"]
 
 
-def test_a_page_asks_for_nothing_from_elsewhere(shown: tuple[Outcome, str]) -> None:
-    assert not re.search(r'(src|href)="?(?!"?data:)|https?:|@import|url\(', shown[1])
-    assert "default-src 'none'" in shown[1]
-    assert shown[1].count("</script>") == 2  # no text of the run ends a script
+def test_page_loads_no_external_resources(rendered: tuple[Outcome, str]) -> None:
+    assert not re.search(r'(src|href)="?(?!"?data:)|https?:|@import|url\(', rendered[1])
+    assert "default-src 'none'" in rendered[1]
+    # Text from the run must not be able to close a script element.
+    assert rendered[1].count("</script>") == 2
 
 
-def test_the_columns_are_the_log(shown: tuple[Outcome, str]) -> None:
-    log, rows = shown[0].simulation.log, data_of(shown[1])["rows"]
+def test_columns_match_the_log(rendered: tuple[Outcome, str]) -> None:
+    log, rows = rendered[0].simulation.log, data_of(rendered[1])["rows"]
     assert list(accumulate(rows["at"])) == [record.at // 1000 for record in log]
     assert rows["node"] == [record.node for record in log]
     causes = [place - back if back else -1 for place, back in enumerate(rows["cause"])]
     assert causes == [record.cause for record in log]
 
 
-def test_datagrams_are_opened_and_those_that_do_not_open_are_shown(
-    shown: tuple[Outcome, str],
+def test_datagrams_are_described_or_marked_undecryptable(
+    rendered: tuple[Outcome, str],
 ) -> None:
-    data = data_of(shown[1])
+    data = data_of(rendered[1])
     texts = {text for text, _ in data["rows"]["words"]}
     assert {"probe n1", "ack", "join of n1", "cannot be decrypted", "wall clock +3.5 s"} <= texts
     assert any(text.startswith("delta, pushed") for text in texts)
@@ -90,15 +91,15 @@ def test_datagrams_are_opened_and_those_that_do_not_open_are_shown(
         assert (kinds == [len(data["messages"])]) == text.endswith("cannot be decrypted")
 
 
-def test_every_message_has_words() -> None:
+def test_every_message_has_a_description() -> None:
     for message, _ in GOLDEN:
-        assert described(message)
+        assert describe_message(message)
     for end in range(4):
-        assert described(Delta(1, end, b"")).startswith("delta for pull 1")
+        assert describe_message(Delta(1, end, b"")).startswith("delta for pull 1")
 
 
-def test_strips_end_with_what_the_nodes_say_themselves(shown: tuple[Outcome, str]) -> None:
-    outcome, data = shown[0], data_of(shown[1])
+def test_final_strip_values_match_node_state(rendered: tuple[Outcome, str]) -> None:
+    outcome, data = rendered[0], data_of(rendered[1])
     for index, handle in enumerate(outcome.simulation.nodes):
         if not handle.running:
             assert data["states"][index][-1][1:] == [0, 0, 0, 0]
@@ -111,8 +112,8 @@ def test_strips_end_with_what_the_nodes_say_themselves(shown: tuple[Outcome, str
         assert len(data["contexts"][index]) > 1
 
 
-def test_bands_and_gaps_are_when_the_plan_says(shown: tuple[Outcome, str]) -> None:
-    data = data_of(shown[1])
+def test_partitions_and_downtime_match_the_plan(rendered: tuple[Outcome, str]) -> None:
+    data = data_of(rendered[1])
     assert data["bands"] == [
         [4_000_000, 12_000_000, [0, 0, 1, 1, 1], "partition n0 n1 | the others"],
         [8_000_000, 12_000_000, [0, -1, -1, -1, 1], "cut deaf"],
@@ -123,8 +124,8 @@ def test_bands_and_gaps_are_when_the_plan_says(shown: tuple[Outcome, str]) -> No
     assert left[1:] == [30_000_000, 4, "left"]
 
 
-def test_of_a_run_that_is_too_long_the_end_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "ROWS_MAX", 100)
+def test_oversized_run_keeps_the_last_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "MAX_REPORT_EVENTS", 100)
     outcome, text = report(PLAN, "")
     data, log = data_of(text), outcome.simulation.log
     assert data["rows"]["missing"] == len(log) - 100
@@ -144,7 +145,7 @@ needs_browser = pytest.mark.needs("chromium")
 
 
 def browse(tmp_path: Path, path: Path, flag: str, *do: str) -> str:
-    """What the browser prints when it opens a page."""
+    """Open `path` in Chromium and return the browser's output."""
     assert CHROMIUM is not None
     profile = f"--user-data-dir={tmp_path / 'profile'}"
     done = subprocess.run(
@@ -157,8 +158,8 @@ def browse(tmp_path: Path, path: Path, flag: str, *do: str) -> str:
     return done.stdout
 
 
-def opened(tmp_path: Path, text: str, flag: str) -> tuple[dict[str, Any], dict[str, Any]]:
-    """What the page says it drew, and what came of its being used."""
+def load_page(tmp_path: Path, text: str, flag: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Load a page and return its drawing summary and self-test results."""
     path = tmp_path / "page.html"
     path.write_text(text, "utf-8")
     dom = browse(tmp_path, path, flag, "--dump-dom")
@@ -169,7 +170,7 @@ def opened(tmp_path: Path, text: str, flag: str) -> tuple[dict[str, Any], dict[s
 
 
 def pixels(path: Path) -> list[list[bytes]]:
-    """The rows of a PNG file, of 8 bits a channel, as the browser writes them."""
+    """Decode the rows of a PNG screenshot with 8 bits per channel."""
     data, at, packed = path.read_bytes(), 8, b""
     width, wide = 0, 3
     while at < len(data):
@@ -189,42 +190,49 @@ def pixels(path: Path) -> list[list[bytes]]:
     return rows
 
 
-def unfiltered(how: int, row: bytes, above: bytes, wide: int) -> bytes:
-    """One row of a PNG file, of which each byte is told as its distance from those around it."""
-    done = bytearray(wide) + row  # with one black pixel before it
+def unfiltered(filter_type: int, row: bytes, above: bytes, wide: int) -> bytes:
+    """Undo the PNG filter `filter_type` for one row."""
+    # Prepend a black pixel as the left neighbor of the first pixel.
+    done = bytearray(wide) + row
     over = bytes(wide) + above
-    for place in range(wide, len(done) if how else 0):
+    for place in range(wide, len(done) if filter_type else 0):
         left, up, corner = done[place - wide], over[place], over[place - wide]
-        if how == 4:  # Paeth: of the three, the one next to where they lead
+        # The Paeth filter picks the neighbor closest to the linear prediction.
+        if filter_type == 4:
             ahead = left + up - corner
             near = [(abs(ahead - each), rank) for rank, each in enumerate((left, up, corner))]
             guess = (left, up, corner)[min(near)[1]]
         else:
-            guess = (left, up, (left + up) // 2)[how - 1]
+            guess = (left, up, (left + up) // 2)[filter_type - 1]
         done[place] = (done[place] + guess) & 255
     return bytes(done[wide:])
 
 
 @needs_browser
 @pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.long)])
-def test_a_browser_draws_the_page(shown: tuple[Outcome, str], tmp_path: Path, theme: str) -> None:
+def test_browser_renders_the_page(
+    rendered: tuple[Outcome, str], tmp_path: Path, theme: str
+) -> None:
     path, taken = tmp_path / "page.html", tmp_path / "page.png"
-    path.write_text(shown[1], "utf-8")
+    path.write_text(rendered[1], "utf-8")
     browse(tmp_path, path, theme, f"--screenshot={taken}", "--window-size=800,600")
     rows = pixels(taken)
     assert (len(rows), len(rows[0])) == (600, 800)
     # Between the names of the lanes and the right edge, below the axis and the bands of cuts.
     drawn = Counter(pixel for row in rows[380:480] for pixel in row[120:780])
-    assert len(drawn) > 1500  # lines mix with the strips that they cross: half of it without any
+    # Lines blend with the strips they cross. Without lines there are half as many colors.
+    assert len(drawn) > 1500
     assert drawn.most_common(1)[0][1] < 0.9 * drawn.total()
     dark = sum(drawn.most_common(1)[0][0][:3]) < 3 * 128
     assert dark == (theme == "dark")
 
 
 @needs_browser
-def test_everything_is_drawn_and_can_be_used(shown: tuple[Outcome, str], tmp_path: Path) -> None:
-    summary, used = opened(tmp_path, shown[1], "light,selftest")
-    log = shown[0].simulation.log
+def test_page_draws_all_elements_and_responds_to_input(
+    rendered: tuple[Outcome, str], tmp_path: Path
+) -> None:
+    summary, used = load_page(tmp_path, rendered[1], "light,selftest")
+    log = rendered[0].simulation.log
     arrivals = {Kind.DELIVER, Kind.REFUSE, Kind.VANISH}
     datagrams = [record for record in log if record.kind in {*arrivals, Kind.LOSE}]
     dropped = [record for record in datagrams if record.kind is not Kind.DELIVER]
@@ -254,7 +262,7 @@ def test_everything_is_drawn_and_can_be_used(shown: tuple[Outcome, str], tmp_pat
 
 
 @needs_browser
-def test_a_violation_is_what_is_looked_at_first(shown: tuple[Outcome, str], tmp_path: Path) -> None:
+def test_initial_view_shows_the_violation(rendered: tuple[Outcome, str], tmp_path: Path) -> None:
     violation = InvariantViolation(
         invariant="equal-state",
         words="the same events mean the same data",
@@ -264,24 +272,25 @@ def test_a_violation_is_what_is_looked_at_first(shown: tuple[Outcome, str], tmp_
         seed=7,
         replay="",
     )
-    broken = replace(shown[0], violations=(violation,))
-    text = page(data_of(shown[1]) | head(broken, ""))
-    summary, _ = opened(tmp_path, text, "dark")
+    broken = replace(rendered[0], violations=(violation,))
+    text = page(data_of(rendered[1]) | run_metadata(broken, ""))
+    summary, _ = load_page(tmp_path, text, "dark")
     start, end = summary["look"]
     assert summary["errors"] == 0
     assert start < 15_000_000 < end
-    assert 100 < summary["lines"] < 400  # of the two hundred events on each side
+    # The view spans 200 events on each side of the violation.
+    assert 100 < summary["lines"] < 400
 
 
 @needs_browser
-def test_a_run_in_which_nothing_happens_has_a_page_too(tmp_path: Path) -> None:
+def test_empty_run_renders(tmp_path: Path) -> None:
     _, text = report(Plan(nodes=1, seconds=0.0), "")
-    summary, _ = opened(tmp_path, text, "light")
+    summary, _ = load_page(tmp_path, text, "light")
     assert (summary["errors"], summary["lanes"], summary["lines"]) == (0, 1, 0)
 
 
-def grown(log: Sequence[Record], period: int, datagrams: int) -> list[Record]:
-    """A log that is repeated until it has so many datagrams."""
+def repeat_log(log: Sequence[Record], period: int, datagrams: int) -> list[Record]:
+    """Repeat `log` until it contains at least `datagrams` datagrams."""
     each = sum(record.kind in module.DATAGRAMS for record in log)
     times = -(-datagrams // each)
     return [
@@ -300,18 +309,18 @@ def grown(log: Sequence[Record], period: int, datagrams: int) -> list[Record]:
     [(10_000, 800_000, 20.0), pytest.param(100_000, 6_000_000, 40.0, marks=pytest.mark.long)],
 )
 @pytest.mark.long
-def test_a_long_run_opens(
-    shown: tuple[Outcome, str], tmp_path: Path, datagrams: int, bytes_max: int, drawn_in: float
+def test_long_run_loads_within_size_and_time_bounds(
+    rendered: tuple[Outcome, str], tmp_path: Path, datagrams: int, bytes_max: int, drawn_in: float
 ) -> None:
-    """The bounds are generous, for a machine that is busy: the page takes about a second."""
+    """The page loads in about a second; the bounds allow for a busy host."""
     period = 30_000_000_000
-    log = grown(shown[0].simulation.log, period, datagrams)
+    log = repeat_log(rendered[0].simulation.log, period, datagrams)
     end = log[-1].at // 1000
-    data = head(shown[0], "") | {"digests": [[] for _ in range(5)], "end": end}
-    text = page(data | picture(log, shown[0].simulation.wiretap, PLAN, end))
+    data = run_metadata(rendered[0], "") | {"digests": [[] for _ in range(5)], "end": end}
+    text = page(data | diagram_data(log, rendered[0].simulation.wiretap, PLAN, end))
     assert len(text) < bytes_max
     began = perf_counter()
-    summary, _ = opened(tmp_path, text, "light")
+    summary, _ = load_page(tmp_path, text, "light")
     assert perf_counter() - began < drawn_in
     assert (summary["errors"], summary["rows"]) == (0, len(log))
     assert summary["sight"] >= datagrams

@@ -1,4 +1,4 @@
-"""A failure in words: the sentence, the members concerned, and what their datagrams held."""
+"""Tests for formatting violations, selecting the nodes involved and describing events."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def violation(node: str = "n3", detail: str = "n4 failed", time: float = 12.0345
     )
 
 
-def test_a_failure_is_one_line_with_everything_in_it() -> None:
+def test_violation_is_formatted_on_one_line() -> None:
     assert failure(violation(), "coterie sim replay --seed 7") == (
         "accurate is broken at n3, 12.034 s: nobody is reported failed; seen: n4 failed; "
         "replay: coterie sim replay --seed 7"
     )
 
 
-def test_the_members_concerned_are_the_node_and_those_that_are_named() -> None:
+def test_involved_nodes_include_those_named_in_the_detail() -> None:
     assert concerned(violation(node="n3", detail="n12 at 5, n4 not; begin9")) == {3, 12, 4}
 
 
@@ -40,7 +40,7 @@ def record(at: int, kind: Kind, node: int = NOBODY, peer: int = NOBODY) -> Recor
     return Record(at, kind, node, peer, b"", -1)
 
 
-def test_a_story_is_of_those_concerned_up_to_the_failure() -> None:
+def test_timeline_is_limited_to_involved_nodes_and_ends_at_the_violation() -> None:
     log = [
         record(1, Kind.WAKE, 3),
         record(2, Kind.DELIVER, 3, 4),
@@ -51,10 +51,11 @@ def test_a_story_is_of_those_concerned_up_to_the_failure() -> None:
         record(7, Kind.CRASH, 3),
     ]
     assert [each.at for each in concerning(log, {3, 4}, 6)] == [2, 4, 6]
-    assert [each.at for each in concerning(log, {3}, 6)] == [2, 3, 4]  # alone: with everybody
+    # For a single node, its datagrams with every peer are included.
+    assert [each.at for each in concerning(log, {3}, 6)] == [2, 3, 4]
 
 
-def test_datagrams_and_events_become_sentences() -> None:
+def test_datagrams_and_events_are_described() -> None:
     plan = Plan(
         nodes=3,
         seconds=30.0,
@@ -69,33 +70,33 @@ def test_datagrams_and_events_become_sentences() -> None:
     )
     sim = play(plan, keep=True).simulation
     reader = Reader(sim.wiretap)
-    said = [reader.sentence(each) for each in sim.log]
-    words = "\n".join(said)
-    assert "10.000 s n2: crashed (power)" in said
-    assert "12.000 s the network: partition ([[0], [1]], False)" in said
+    described = [reader.sentence(each) for each in sim.log]
+    words = "\n".join(described)
+    assert "10.000 s n2: crashed (power)" in described
+    assert "12.000 s the network: partition ([[0], [1]], False)" in described
     for part in [
         "n0 ← n1 join of n1", "n1 ← n0 probe of n1", "ack", "table (", "delta", "pull",
         "n0: MemberSuspected n2 suspect", "n2 ← n0 probe of n2 (vanished at the host)",
-        ", lost", "n1: its user writes",
+        ", lost", "n1: local write",
     ]:  # fmt: skip
         assert part in words
-    assert "do not open" not in words
+    assert "cannot be decrypted" not in words
 
 
-def test_a_datagram_of_another_run_does_not_open() -> None:
+def test_datagram_from_another_run_cannot_be_decrypted() -> None:
     one, other = [play(Plan(nodes=2, seconds=3.0, seed=s), keep=True).simulation for s in (1, 2)]
     for datagram in [each.payload for each in one.log if each.kind is Kind.DELIVER]:
-        assert "do not open (unopened)" in Reader(other.wiretap).holds(datagram)
-        assert "do not open" not in Reader(one.wiretap).holds(datagram)
+        assert "cannot be decrypted (unopened)" in Reader(other.wiretap).holds(datagram)
+        assert "cannot be decrypted" not in Reader(one.wiretap).holds(datagram)
 
 
-def test_every_kind_can_be_told() -> None:
+def test_every_event_kind_can_be_described() -> None:
     for kind in Kind:
-        said = Reader(Wiretap(b"")).sentence(Record(2 * SECOND, kind, 1, NOBODY, b"5", -1))
-        assert said.startswith("2.000 s ")
+        described = Reader(Wiretap(b"")).sentence(Record(2 * SECOND, kind, 1, NOBODY, b"5", -1))
+        assert described.startswith("2.000 s ")
 
 
-def test_a_story_has_as_many_lines_as_asked_for() -> None:
+def test_timeline_respects_the_line_limit() -> None:
     outcome = play(Plan(nodes=3, seconds=20.0), keep=True)
     sim = outcome.simulation
     whole = told(sim.log, sim.wiretap, violation("n1", "", 15.0), 0)

@@ -1,4 +1,4 @@
-"""`trace_diff` finds the first event in which two logs differ."""
+"""Tests for finding and showing the first event in which two logs differ."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from coterie.sim.environment.trace import Kind, Record
 LOG = [Record(at, Kind.WAKE, at % 3, -1, b"", at - 1) for at in range(9)]
 
 
-def test_equal_logs_differ_nowhere_whatever_led_to_an_event() -> None:
+def test_diff_ignores_causes() -> None:
     assert first_difference(LOG, list(LOG)) is None
     assert first_difference(LOG, [each._replace(cause=5) for each in LOG]) is None
 
 
-def test_the_first_difference_is_the_first_in_any_part() -> None:
+def test_diff_detects_a_change_in_any_field() -> None:
     for other in (
         LOG[4]._replace(at=5),
         LOG[4]._replace(kind=Kind.WRITE),
@@ -24,7 +24,7 @@ def test_the_first_difference_is_the_first_in_any_part() -> None:
         assert first_difference(LOG, [*LOG[:4], other, *LOG[5:7]]) == 4
 
 
-def test_a_run_that_is_over_sooner_differs_there() -> None:
+def test_shorter_log_differs_at_its_end() -> None:
     assert first_difference(LOG, LOG[:6]) == first_difference(LOG[:6], LOG) == 6
     assert around(LOG[:6], 6, 0, before=1) == [
         "         5 0.000 s n2: wakes",
@@ -32,7 +32,7 @@ def test_a_run_that_is_over_sooner_differs_there() -> None:
     ]
 
 
-def test_what_came_before_is_told_and_the_place_is_marked() -> None:
+def test_context_shows_preceding_events_and_marks_the_difference() -> None:
     lines = around(LOG, 4, 0, before=2)
     assert [line[:10].split()[-1] for line in lines] == ["2", "3", "4"]
     assert [line[0] for line in lines] == [" ", " ", ">"]

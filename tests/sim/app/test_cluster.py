@@ -1,4 +1,4 @@
-"""Whole nodes and a user's own tasks in virtual time."""
+"""Tests for running real nodes and application tasks in virtual time."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from coterie.node.config import HostName
 from coterie.sim import Faults, SimError, SimTimeout
 from coterie.sim.analysis.determinism import VARIANTS, perturb
 from coterie.sim.app import Outcome, SimulatedCluster, run
-from coterie.sim.app.runner import CHANCE, SWITCH
+from coterie.sim.app.runner import TRIO_DETERMINISM_FLAG, TRIO_RNG_NAME
 from coterie.sim.partitions import bridge
 from tests.sim.app_story import story
 
 
 def simulate(scenario: Callable[[SimulatedCluster], Awaitable[object]], **cluster: object) -> None:
-    """Run a scenario on three nodes that have met."""
+    """Run `scenario` on a converged cluster, of three nodes by default."""
 
     async def main() -> None:
-        async with SimulatedCluster(**{"nodes": 3} | cluster) as there:  # type: ignore[arg-type]
-            await there.converged(timeout=30)
-            await scenario(there)
+        async with SimulatedCluster(**{"nodes": 3} | cluster) as simulated:  # type: ignore[arg-type]
+            await simulated.converged(timeout=30)
+            await scenario(simulated)
 
     run(main, seed=7)
 
@@ -48,7 +48,7 @@ def states(node: Node) -> dict[str, str]:
 # A run.
 
 
-def test_a_virtual_hour_takes_no_time_and_the_value_comes_back() -> None:
+def test_run_skips_virtual_time_and_returns_the_value() -> None:
     async def main(words: str) -> str:
         await trio.sleep(3599)
         return words
@@ -59,18 +59,22 @@ def test_a_virtual_hour_takes_no_time_and_the_value_comes_back() -> None:
     assert time.monotonic() - before < 60
 
 
-def test_everything_is_put_back_as_it_was() -> None:
+def test_run_restores_global_state() -> None:
     async def main() -> tuple[float, bool]:
         return random.random(), gc.isenabled()
 
     names = vars(scheduler)
-    switch, chance, ours = names[SWITCH], names[CHANCE].getstate(), random.getstate()
+    switch, rng_state, ours = (
+        names[TRIO_DETERMINISM_FLAG],
+        names[TRIO_RNG_NAME].getstate(),
+        random.getstate(),
+    )
     assert run(main, seed=1).value == run(main, seed=1).value
     assert run(main, seed=1).value != run(main, seed=2).value
-    assert not run(main).value[1], "the garbage collector rests"
+    assert not run(main).value[1], "the garbage collector must be disabled"
     with pytest.raises(ZeroDivisionError):
         run(failing)
-    assert (names[SWITCH], names[CHANCE].getstate()) == (switch, chance)
+    assert (names[TRIO_DETERMINISM_FLAG], names[TRIO_RNG_NAME].getstate()) == (switch, rng_state)
     assert random.getstate() == ours
     assert gc.isenabled()
 
@@ -80,13 +84,13 @@ async def failing() -> None:
     raise ZeroDivisionError
 
 
-def test_what_a_program_raises_tells_the_seed_and_the_time() -> None:
+def test_exception_is_annotated_with_seed_and_time() -> None:
     with pytest.raises(ZeroDivisionError) as caught:
         run(failing, seed=11)
     assert caught.value.__notes__ == ["simulated: seed 11, 1.500 virtual seconds"]
 
 
-def test_a_program_that_waits_for_ever_is_ended() -> None:
+def test_blocked_program_times_out() -> None:
     async def main() -> None:
         async with SimulatedCluster(nodes=2):
             await trio.sleep_forever()
@@ -95,17 +99,17 @@ def test_a_program_that_waits_for_ever_is_ended() -> None:
         run(main, limit=20.0)
 
 
-async def test_a_run_within_a_run_is_refused() -> None:
-    with pytest.raises(SimError, match="begin it in a plain function"):
+async def test_nested_run_is_rejected() -> None:
+    with pytest.raises(SimError, match="call it from a synchronous function"):
         run(failing)
 
 
-async def test_a_cluster_outside_of_a_run_is_refused() -> None:
+async def test_cluster_outside_a_run_is_rejected() -> None:
     with pytest.raises(SimError, match="needs virtual time"):
         SimulatedCluster()
 
 
-def test_there_is_no_real_network_and_names_are_those_of_the_cluster() -> None:
+def test_real_sockets_are_blocked_and_only_cluster_names_resolve() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         with pytest.raises(SimError, match="no real sockets"):
             trio.socket.socket()
@@ -120,7 +124,7 @@ def test_there_is_no_real_network_and_names_are_those_of_the_cluster() -> None:
 # A cluster.
 
 
-def test_writes_on_both_sides_of_a_partition_meet_when_it_heals() -> None:
+def test_partitioned_writes_merge_after_heal() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.partition({"n0"}, {"n1", "n2"})
         cluster["n0"].set("cart").add("milk")
@@ -129,7 +133,7 @@ def test_writes_on_both_sides_of_a_partition_meet_when_it_heals() -> None:
         assert cluster["n2"].set("cart").value == {"eggs"}
         assert states(cluster["n0"]) == {"n0": "alive", "n1": "failed", "n2": "failed"}
         assert any(isinstance(event, MemberFailed) for _, _, event in cluster.events)
-        with pytest.raises(SimTimeout, match="not within 5 virtual seconds"):
+        with pytest.raises(SimTimeout, match="not met within 5 virtual seconds"):
             await cluster.converged(timeout=5)
         cluster.heal()
         assert 0 < await cluster.converged(timeout=60) < 60
@@ -138,7 +142,7 @@ def test_writes_on_both_sides_of_a_partition_meet_when_it_heals() -> None:
     simulate(scenario, faults=Faults(loss=0.05))
 
 
-def test_what_goes_one_way_only_does_so() -> None:
+def test_one_way_partition_blocks_one_direction() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.partition({"n0"}, {"n1", "n2"}, one_way=True)
         cluster["n1"].counter("visits").increment()
@@ -149,7 +153,7 @@ def test_what_goes_one_way_only_does_so() -> None:
     simulate(scenario)
 
 
-def test_a_link_can_be_slow() -> None:
+def test_link_delay_slows_sync() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.link("n0", "n1", delay=0.3)
         cluster.link("n0", "n2", delay=0.3)
@@ -157,23 +161,24 @@ def test_a_link_can_be_slow() -> None:
         at = trio.current_time()
         await cluster["n0"].sync(acks="all", timeout=5)
         assert 0.3 <= trio.current_time() - at < 0.5
-        with pytest.raises(SimError, match="a link has two ends"):
+        with pytest.raises(SimError, match="a link must connect two different nodes"):
             cluster.link("n0", "n0", loss=1.0)
-        with pytest.raises(SimError, match="a link has no 'lost'; it has loss"):
+        with pytest.raises(SimError, match="unknown link fault 'lost'; expected one of loss"):
             cluster.link("n0", "n1", lost=1.0)
 
     simulate(scenario)
 
 
-def test_a_crash_is_no_goodbye_and_what_was_flushed_is_there_again() -> None:
+def test_crashed_node_is_declared_failed_and_keeps_flushed_writes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = cluster["n2"]
         cluster.partition({"n2"})
         old.counter("visits").increment(3)
         await old.sync(acks=1, timeout=1.0)
-        old.counter("visits").increment(4)  # not flushed
+        # This increment is not flushed before the crash.
+        old.counter("visits").increment(4)
         cluster.crash("n2")
-        with pytest.raises(SimError, match="n2 does not run"):
+        with pytest.raises(SimError, match="n2 is not running"):
             cluster["n2"]
         cluster.heal()
         await trio.sleep(20)
@@ -188,7 +193,7 @@ def test_a_crash_is_no_goodbye_and_what_was_flushed_is_there_again() -> None:
     simulate(scenario)
 
 
-def test_an_empty_disk_makes_another_member() -> None:
+def test_restart_with_empty_disk_gets_a_new_id() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster["n0"].counter("visits").increment()
         await cluster["n0"].sync(acks="all", timeout=5)
@@ -203,7 +208,7 @@ def test_an_empty_disk_makes_another_member() -> None:
     simulate(scenario)
 
 
-def test_who_leaves_has_left_and_can_come_back() -> None:
+def test_node_can_leave_and_rejoin() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.leave("n1")
         await cluster.until(lambda: states(cluster["n0"])["n1"] == "left", timeout=5)
@@ -212,7 +217,8 @@ def test_who_leaves_has_left_and_can_come_back() -> None:
         with pytest.raises(SimError, match="n1 is running"):
             await cluster.restart("n1")
         await cluster.converged(timeout=30)
-        await cluster["n2"].leave()  # as the user's own code may do
+        # Application code may also leave directly.
+        await cluster["n2"].leave()
         with pytest.raises(NodeClosed):
             cluster["n2"].counter("visits")
         await cluster.converged(timeout=5)
@@ -220,30 +226,30 @@ def test_who_leaves_has_left_and_can_come_back() -> None:
     simulate(scenario)
 
 
-def test_a_program_runs_beside_each_node_from_its_start_to_its_end() -> None:
-    lives: list[str] = []
+def test_program_runs_for_each_node_lifetime() -> None:
+    lifecycle: list[str] = []
 
     async def program(node: Node) -> None:
-        lives.append(f"+{node.name}")
+        lifecycle.append(f"+{node.name}")
         try:
             await trio.sleep_forever()
         finally:
-            lives.append(f"-{node.name}")
+            lifecycle.append(f"-{node.name}")
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        assert lives == ["+n0", "+n1", "+n2"]
+        assert lifecycle == ["+n0", "+n1", "+n2"]
         cluster.crash("n1")
         await trio.sleep(0.1)
-        assert lives[3:] == ["-n1"]
+        assert lifecycle[3:] == ["-n1"]
         await cluster.restart("n1")
         await trio.sleep(0.1)
-        assert lives[4:] == ["+n1"]
+        assert lifecycle[4:] == ["+n1"]
 
     simulate(scenario, program=program)
-    assert sorted(lives[5:]) == ["-n0", "-n1", "-n2"]
+    assert sorted(lifecycle[5:]) == ["-n0", "-n1", "-n2"]
 
 
-def test_an_error_in_a_program_stops_the_run() -> None:
+def test_program_error_stops_the_run() -> None:
     async def program(node: Node) -> None:
         await trio.sleep(3)
         raise KeyError(node.name)
@@ -256,31 +262,32 @@ def test_an_error_in_a_program_stops_the_run() -> None:
     assert caught.group_contains(KeyError, match="n0")
 
 
-def test_a_wall_clock_that_is_wrong_is_not_that_of_the_others() -> None:
+def test_later_write_wins_despite_clock_skew() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.skew("n0", -3600.0)
         cluster["n1"].register("colour").set("red")
         await cluster.converged(timeout=5)
-        cluster["n0"].register("colour").set("blue")  # later, whatever its clock says
+        # This write wins despite the writer's slow clock.
+        cluster["n0"].register("colour").set("blue")
         await cluster.converged(timeout=5)
         assert cluster["n2"].register("colour").value == "blue"
 
     simulate(scenario)
 
 
-def test_settings_go_to_every_node() -> None:
+def test_settings_apply_to_every_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         assert [dict(m.tags) for m in cluster["n0"].members()] == [{"role": "web"}] * 3
 
     simulate(scenario, tags={"role": "web"})
 
 
-def test_a_node_of_ones_own_needs_a_host_that_is_free() -> None:
+def test_extra_node_requires_a_free_host() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         with pytest.raises(SimError, match="there is no node 'web-1'"):
             async with Node(Config(name="web-1")):
                 pass
-        with pytest.raises(SimError, match="n0 runs already"):
+        with pytest.raises(SimError, match="n0 is already running"):
             async with Node(Config(name="n0")):
                 pass
 
@@ -292,10 +299,10 @@ def test_a_node_of_ones_own_needs_a_host_that_is_free() -> None:
     [
         ([{"n0", "n9"}], "there is no node 'n9'"),
         ([{"n0"}, {"n0", "n1"}], "n0 is in two groups"),
-        (["n0"], "not the one name 'n0'"),
+        (["n0"], "got the string 'n0'"),
     ],
 )
-def test_a_partition_that_makes_no_sense_is_refused(groups: list[set[str]], words: str) -> None:
+def test_invalid_partition_is_rejected(groups: list[set[str]], words: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         with pytest.raises(SimError, match=words):
             cluster.partition(*groups)
@@ -310,13 +317,13 @@ def test_a_partition_that_makes_no_sense_is_refused(groups: list[set[str]], word
 @pytest.mark.parametrize(
     ("given", "words"),
     [
-        ({"nodes": 0}, "nodes is how many there are"),
-        ({"nodes": True}, "nodes is how many there are"),
-        ({"seed": 1.5}, "seed is an integer"),
-        ({"faults": Faults(rebind=0.1)}, "rebind is not simulated for whole nodes"),
+        ({"nodes": 0}, "nodes must be a positive integer"),
+        ({"nodes": True}, "nodes must be a positive integer"),
+        ({"seed": 1.5}, "seed must be an integer"),
+        ({"faults": Faults(rebind=0.1)}, "rebind is not supported by sim.app"),
     ],
 )
-def test_a_cluster_that_cannot_be_is_refused(given: dict[str, object], words: str) -> None:
+def test_invalid_cluster_arguments_are_rejected(given: dict[str, object], words: str) -> None:
     async def scenario(_: SimulatedCluster) -> None:
         pytest.fail("it started")
 
@@ -324,11 +331,11 @@ def test_a_cluster_that_cannot_be_is_refused(given: dict[str, object], words: st
         simulate(scenario, **given)
 
 
-# The same each time.
+# Determinism.
 
 
 @pytest.mark.long
-def test_the_seed_decides_and_the_story_comes_to_a_good_end() -> None:
+def test_seed_determines_the_run_and_the_cluster_converges() -> None:
     def outcome(seed: int) -> Outcome[int]:
         return run(story, seed=seed)
 
@@ -338,7 +345,7 @@ def test_the_seed_decides_and_the_story_comes_to_a_good_end() -> None:
     assert one.value > 75, "20 visits at each of four nodes, some lost, some again after a restart"
 
 
-def test_what_comes_from_outside_shows_in_the_hash() -> None:
+def test_external_randomness_changes_the_hash() -> None:
     async def main() -> None:
         await trio.sleep(int.from_bytes(os.urandom(6)) / 2**48)
 
@@ -346,8 +353,8 @@ def test_what_comes_from_outside_shows_in_the_hash() -> None:
 
 
 @pytest.mark.long
-def test_the_story_is_the_same_in_processes_that_have_nothing_in_common() -> None:
-    told = set()
+def test_run_is_identical_across_process_variants() -> None:
+    outputs = set()
     for variant in VARIANTS:
         perturbing = f"kept = perturb({variant.perturbed})\n" if variant.perturbed else ""
         code = f"{getsource(perturb)}\n{perturbing}from tests.sim.app_story import main\nmain()\n"
@@ -360,15 +367,15 @@ def test_the_story_is_the_same_in_processes_that_have_nothing_in_common() -> Non
             check=False,
         )
         assert done.returncode == 0, done.stderr
-        told.add(done.stdout)
-    assert len(told) == 1
-    assert len(told.pop().splitlines()) == 2
+        outputs.add(done.stdout)
+    assert len(outputs) == 1
+    assert len(outputs.pop().splitlines()) == 2
 
 
 # Cuts, as in the heap simulator.
 
 
-def test_a_cut_is_healed_alone_and_flaps() -> None:
+def test_cuts_heal_independently_and_can_flap() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         bridged = cluster.cut(bridge(["n0", "n1", "n2"]))
         named = cluster.cut([("n1", "n0")], name="cut 1", flap=0.5)
@@ -387,7 +394,7 @@ def test_a_cut_is_healed_alone_and_flaps() -> None:
     simulate(scenario)
 
 
-def test_cuts_and_their_ends_are_in_the_hash() -> None:
+def test_cut_and_heal_affect_the_hash() -> None:
     async def nothing(cluster: SimulatedCluster) -> None:
         await trio.sleep(1)
 
@@ -408,14 +415,14 @@ def test_cuts_and_their_ends_are_in_the_hash() -> None:
 @pytest.mark.parametrize(
     ("ways", "given", "sentence"),
     [
-        ("n0", {}, "a cut is a set of pairs"),
+        ("n0", {}, "a cut must be a set of .from, to. pairs"),
         ([("n0", "n9")], {}, "there is no node 'n9'"),
-        ([("n0", "n0")], {}, "a cut is between two nodes"),
-        ([("n0", "n1")], {"flap": -1.0}, "flap is a number of seconds from 0"),
-        ([("n0", "n1")], {"name": 3}, "the name of a cut is text"),
+        ([("n0", "n0")], {}, "a cut must be between two nodes"),
+        ([("n0", "n1")], {"flap": -1.0}, "flap must be a non-negative number of seconds"),
+        ([("n0", "n1")], {"name": 3}, "the name of a cut must be a string"),
     ],
 )
-def test_what_is_no_cut_is_refused(ways: Any, given: dict[str, Any], sentence: str) -> None:
+def test_invalid_cut_is_rejected(ways: Any, given: dict[str, Any], sentence: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         with pytest.raises(SimError, match=sentence):
             cluster.cut(ways, **given)
@@ -423,17 +430,17 @@ def test_what_is_no_cut_is_refused(ways: Any, given: dict[str, Any], sentence: s
     simulate(scenario)
 
 
-def test_a_link_refuses_what_does_nothing_here() -> None:
+def test_link_rejects_unsupported_faults() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        with pytest.raises(SimError, match="rebind is not simulated for whole nodes"):
+        with pytest.raises(SimError, match=r"rebind is not supported by sim\.app"):
             cluster.link("n0", "n1", rebind=0.5)
 
     simulate(scenario)
 
 
 @pytest.mark.long
-def test_sixteen_nodes_without_a_name_all_join_and_each_has_another() -> None:
-    """As many programs on one machine, which are started together."""
+def test_sixteen_unnamed_nodes_join_with_unique_names() -> None:
+    """This models many programs starting simultaneously on one host."""
 
     async def main() -> tuple[float, list[str]]:
         async with SimulatedCluster(nodes=16, name=HostName("host")) as cluster:
@@ -449,7 +456,7 @@ def test_sixteen_nodes_without_a_name_all_join_and_each_has_another() -> None:
     assert names == sorted(["host", *(f"host-{number}" for number in range(2, 17))])
 
 
-def test_all_acks_are_those_of_the_members_that_run() -> None:
+def test_sync_all_waits_only_for_live_members() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         one, two, three = cluster.names
         cluster.crash(three)
@@ -470,20 +477,20 @@ def test_all_acks_are_those_of_the_members_that_run() -> None:
     simulate(scenario)
 
 
-def test_a_member_without_the_others_does_not_say_that_there_are_no_services() -> None:
+def test_isolated_member_returns_503_for_service_queries() -> None:
     path = {"name": "orders"}
     asked = Request({"type": "http", "query_string": b"", "path_params": path})
     own = Request({"type": "http", "query_string": b"own=true"})
 
     async def status(node: Node) -> list[int]:
-        routes, said = ServiceRoutes(node), []
+        routes, statuses = ServiceRoutes(node), []
         for route in (routes.names, routes.instances, routes.prometheus):
             try:
-                said.append((await route(asked)).status_code)
+                statuses.append((await route(asked)).status_code)
             except Problem as problem:
-                said.append(problem.status)
+                statuses.append(problem.status)
         assert (await routes.names(own)).status_code == 200
-        return said
+        return statuses
 
     async def scenario(cluster: SimulatedCluster) -> None:
         one, two, three = cluster.names

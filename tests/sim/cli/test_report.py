@@ -1,4 +1,4 @@
-"""`coterie sim report`, as its users see it."""
+"""Tests for the `coterie sim report` command."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.runner import play
 
 
-def ran(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
+def run_cli(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
     code = main(["sim", "report", *arguments])
     captured = capsys.readouterr()
     return code, captured.out, captured.err
@@ -23,9 +23,11 @@ def out(tmp_path: Path) -> Path:
     return tmp_path / "page.html"
 
 
-def test_a_plain_run_is_that_of_sim_run(capsys: pytest.CaptureFixture[str], out: Path) -> None:
+def test_report_matches_sim_run_with_the_same_flags(
+    capsys: pytest.CaptureFixture[str], out: Path
+) -> None:
     flags = "--nodes 3 --seconds 5 --seed 4 --loss 0.1 --workload".split()
-    assert ran(capsys, *flags, "-o", str(out)) == (0, f"{out}\n", "")
+    assert run_cli(capsys, *flags, "-o", str(out)) == (0, f"{out}\n", "")
     assert main(["sim", "run", *flags, "-o", "json"]) == 0
     assert json.loads(capsys.readouterr().out)["trace_hash"] in out.read_text("utf-8")
     assert "coterie sim report --seed 4 --nodes 3 --seconds 5.0 --loss 0.1 --workload" in (
@@ -34,41 +36,39 @@ def test_a_plain_run_is_that_of_sim_run(capsys: pytest.CaptureFixture[str], out:
 
 
 @pytest.mark.parametrize("flag", ["--burst_length", "--burst-length"])
-def test_a_flag_of_two_words_is_written_either_way(
+def test_flags_accept_hyphens_and_underscores(
     capsys: pytest.CaptureFixture[str], out: Path, flag: str
 ) -> None:
     flags = [*"--nodes 3 --seconds 5 --burst 0.1".split(), flag, "3"]
-    assert ran(capsys, *flags, "-o", str(out)) == (0, f"{out}\n", "")
+    assert run_cli(capsys, *flags, "-o", str(out)) == (0, f"{out}\n", "")
     assert main(["sim", "run", *flags, "-o", "json"]) == 0
     assert json.loads(capsys.readouterr().out)["trace_hash"] in out.read_text("utf-8")
 
 
 @pytest.mark.parametrize("flag", [[], ["--scenario"]])
-def test_a_plan_in_a_file(
+def test_report_accepts_a_plan_file(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, out: Path, flag: list[str]
 ) -> None:
     plan, file = Plan(nodes=2, seconds=3.0, seed=9), tmp_path / "plan.json"
     file.write_text(json.dumps(plan.to_data()), "utf-8")
-    assert ran(capsys, *flag, str(file), "-o", str(out)) == (0, f"{out}\n", "")
+    assert run_cli(capsys, *flag, str(file), "-o", str(out)) == (0, f"{out}\n", "")
     assert play(plan).trace_hash in out.read_text("utf-8")
 
 
-def test_a_seed_is_the_plan_that_is_drawn_from_it(
-    capsys: pytest.CaptureFixture[str], out: Path
-) -> None:
+def test_seed_selects_the_sweep_plan(capsys: pytest.CaptureFixture[str], out: Path) -> None:
     from coterie.sim.search.swarm import draw
 
-    code, printed, _ = ran(capsys, "--seed", "219", "-o", str(out))
+    code, printed, _ = run_cli(capsys, "--seed", "219", "-o", str(out))
     assert (code, printed) == (0, f"{out}\n")
     assert play(draw(219)).trace_hash in out.read_text("utf-8")
 
 
-def test_a_broken_invariant_ends_with_one_and_has_its_page(
+def test_violation_exits_1_and_still_writes_the_page(
     capsys: pytest.CaptureFixture[str], out: Path
 ) -> None:
-    code, printed, said = ran(capsys, "--canary", "plaintext", "-o", str(out))
+    code, printed, err = run_cli(capsys, "--canary", "plaintext", "-o", str(out))
     assert (code, printed) == (1, f"{out}\n")
-    assert said.startswith("coterie: secret is broken at n")
+    assert err.startswith("coterie: secret is broken at n")
     assert '"invariant":"secret"' in out.read_text("utf-8")
 
 
@@ -88,10 +88,10 @@ def test_a_broken_invariant_ends_with_one_and_has_its_page(
         ["--nodes", "2", "--seconds", "1", "-o", "/proc/page.html"],
     ],
 )
-def test_bad_input_is_one_line_and_ends_with_two(
+def test_invalid_input_prints_one_line_and_exits_2(
     capsys: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
-    code, printed, said = ran(capsys, *arguments)
+    code, printed, err = run_cli(capsys, *arguments)
     assert (code, printed) == (2, "")
-    assert said.startswith("coterie: ")
-    assert said.count("\n") == 1
+    assert err.startswith("coterie: ")
+    assert err.count("\n") == 1

@@ -1,4 +1,4 @@
-"""`coterie sim run`, as its users and its scripts see it."""
+"""Tests for the output and exit codes of `coterie sim run`."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ import pytest
 from coterie.cli.command import main
 from coterie.gossip import Peer
 from coterie.sim import Simulation
-from coterie.sim.cli.run import Teller
+from coterie.sim.cli.run import ProgressReporter
 from coterie.sim.environment.faults import ROWS
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.runner import play
 from coterie.sim.plans.saved_plans import Saved
 
 
-def ran(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
+def run_cli(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
     code = main(["sim", "run", *arguments])
     captured = capsys.readouterr()
     return code, captured.out, captured.err
 
 
 def result(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
-    code, out, err = ran(capsys, *arguments, "-o", "json")
+    code, out, err = run_cli(capsys, *arguments, "-o", "json")
     assert (code, err) == (0, "")
     content: dict[str, Any] = json.loads(out)
     return content
 
 
-def test_json_has_everything_that_is_promised(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_has_the_documented_fields(capsys: pytest.CaptureFixture[str]) -> None:
     content = result(capsys, "--nodes", "4", "--seconds", "12", "--seed", "5")
     sim = Simulation(nodes=4, seed=5)
     sim.run(12.0)
@@ -46,15 +46,17 @@ def test_json_has_everything_that_is_promised(capsys: pytest.CaptureFixture[str]
     assert content["converged"] is True
 
 
-def test_the_table_tells_the_same_to_eyes(capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, err = ran(capsys, "--nodes", "3", "--seconds", "10", "--workload")
+def test_table_output_summarizes_the_run(capsys: pytest.CaptureFixture[str]) -> None:
+    code, out, err = run_cli(capsys, "--nodes", "3", "--seconds", "10", "--workload")
     assert (code, err) == (0, "")
     lines = dict(line.split(maxsplit=1) for line in out.splitlines())
     assert lines["members"] == "3"
     assert lines["violations"] == "none"
 
 
-def test_flags_are_the_faults_of_the_library(capsys: pytest.CaptureFixture[str]) -> None:
+def test_fault_flags_affect_the_run_and_appear_in_the_replay_command(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     flags = "--loss 0.2 --duplicate 0.1 --reorder 0.1 --corrupt 0.1 --delay 0.01".split()
     plain = result(capsys, "--seconds", "5")
     faulty = result(capsys, "--seconds", "5", *flags)
@@ -66,20 +68,20 @@ def test_flags_are_the_faults_of_the_library(capsys: pytest.CaptureFixture[str])
     assert again["trace_hash"] == faulty["trace_hash"]
 
 
-def test_every_fault_is_told_with_its_unit(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_every_fault_with_its_unit(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="0"):
-        ran(capsys, "--help")
+        run_cli(capsys, "--help")
     text = " ".join(capsys.readouterr().out.split())
-    for said in (
-        "--loss P it never arrives",
-        "--delay S how long every one is on its way",
-        "--jitter S what",
-        "--bandwidth BYTES/S what gets through",
-        "--queue BYTES what waits",
-        "--burst_length N how many",
+    for expected in (
+        "--loss P drop the datagram",
+        "--delay S base latency of every datagram",
+        "--jitter S maximum extra latency",
+        "--bandwidth BYTES/S throughput",
+        "--queue BYTES queue capacity",
+        "--burst_length N mean number",
         *(f"{row.unit} {row.words}" for row in ROWS.values()),
     ):
-        assert said in text
+        assert expected in text
 
 
 @pytest.mark.parametrize(
@@ -96,12 +98,13 @@ def test_every_fault_is_told_with_its_unit(capsys: pytest.CaptureFixture[str]) -
         ["--unheard-of"],
     ],
 )
-def test_bad_usage_is_one_line_and_ends_with_two(
+def test_invalid_usage_prints_one_line_and_exits_2(
     capsys: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
     try:
-        code, out, err = ran(capsys, *arguments)
-    except SystemExit as exit_:  # argparse's way
+        code, out, err = run_cli(capsys, *arguments)
+    # argparse reports usage errors by exiting.
+    except SystemExit as exit_:
         captured = capsys.readouterr()
         code, out, err = int(str(exit_.code)), captured.out, captured.err
     assert (code, out) == (2, "")
@@ -109,29 +112,29 @@ def test_bad_usage_is_one_line_and_ends_with_two(
     assert err.count("\n") == 1
 
 
-def test_a_violation_ends_with_one_and_tells_how_to_see_it_again(
+def test_violation_exits_1_and_prints_the_replay_command(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Peer, "digest", lambda peer: peer.name)
-    code, out, _ = ran(capsys, "--nodes", "2", "--seconds", "5", "-o", "json")
+    code, out, _ = run_cli(capsys, "--nodes", "2", "--seconds", "5", "-o", "json")
     assert code == 1
     assert json.loads(out)["violations"][0]["invariant"] == "equal-state"
-    code, out, _ = ran(capsys, "--nodes", "2", "--seconds", "5")
+    code, out, _ = run_cli(capsys, "--nodes", "2", "--seconds", "5")
     assert code == 1
     assert "coterie sim run --nodes 2 --seconds 5.0 --seed 0" in out
 
 
-def test_a_run_that_is_stuck_ends_with_one(
+def test_stalled_run_exits_1(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Peer, "wake", lambda peer, now: None)
-    code, out, _ = ran(capsys, "--nodes", "2", "--seconds", "30", "-o", "json")
+    code, out, _ = run_cli(capsys, "--nodes", "2", "--seconds", "30", "-o", "json")
     assert code == 1
     assert json.loads(out)["violations"][0]["invariant"] == "progress"
 
 
 @pytest.mark.parametrize("options", [["--nodes", "2", "--seconds", "5"], ["--scenario"]])
-def test_a_run_that_crashed_ends_with_one(
+def test_crashed_run_exits_1(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
@@ -143,22 +146,22 @@ def test_a_run_that_crashed_ends_with_one(
     Saved(Plan(nodes=2, seconds=5.0)).save(tmp_path / "plan.toml")
     options += [str(tmp_path / "plan.toml")] * (options[0] == "--scenario")
     monkeypatch.setattr(Peer, "digest", crash)
-    code, out, err = ran(capsys, *options, "-o", "json")
+    code, out, err = run_cli(capsys, *options, "-o", "json")
     assert (code, err) == (1, "")
     result = json.loads(out)
     assert result["violations"][0]["invariant"].startswith("no-crash (KeyError in ")
     assert result["converged"] is False
-    code, out, _ = ran(capsys, *options)
+    code, out, _ = run_cli(capsys, *options)
     assert code == 1
     assert "seen: KeyError: 'n7' (" in out
     assert f"coterie sim run {' '.join(options)}".partition(" --seconds")[0] in out
 
 
-def test_watching_the_progress_changes_nothing() -> None:
+def test_progress_reporting_does_not_change_the_trace() -> None:
     lines = list[str]()
     silent, watched = (
         Simulation(nodes=3, seed=2),
-        play(Plan(nodes=3, seed=2, seconds=7.77), Teller(7.77, lines.append)),
+        play(Plan(nodes=3, seed=2, seconds=7.77), ProgressReporter(7.77, lines.append)),
     )
     silent.run(7.77)
     assert watched.violations == ()
@@ -166,17 +169,17 @@ def test_watching_the_progress_changes_nothing() -> None:
     assert silent.now == watched.simulation.now == 7.77
 
 
-def test_the_line_of_progress_is_wiped_at_the_end(
+def test_progress_line_is_cleared_on_exit(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    code, _, err = ran(capsys, "--nodes", "2", "--seconds", "5")
+    code, _, err = run_cli(capsys, "--nodes", "2", "--seconds", "5")
     assert code == 0
     assert err.endswith("\r\x1b[K")
 
 
 def trace_hash(hash_seed: str, *arguments: str) -> str:
-    """The trace hash of a fresh process."""
+    """Run the command in a fresh process and return the trace hash."""
     command = "import sys; from coterie.cli.command import main; sys.exit(main())"
     done = subprocess.run(
         [sys.executable, "-c", command, "sim", "run", *arguments, "-o", "json"],
@@ -189,13 +192,13 @@ def trace_hash(hash_seed: str, *arguments: str) -> str:
 
 
 @pytest.mark.long
-def test_fifty_nodes_leave_the_same_trace_in_every_process() -> None:
+def test_fifty_node_trace_is_independent_of_hash_seed() -> None:
     arguments = ["--nodes", "50", "--seconds", "60", "--seed", "7"]
     assert trace_hash("0", *arguments) == trace_hash("4242", *arguments)
 
 
 @pytest.mark.long
-def test_data_and_faults_leave_the_same_trace_in_every_process() -> None:
+def test_trace_with_workload_and_faults_is_independent_of_hash_seed() -> None:
     arguments = "--nodes 7 --seconds 40 --seed 3 --workload --loss 0.2 --duplicate 0.1".split()
     arguments += "--reorder 0.2 --corrupt 0.1".split()
     traces = {trace_hash(seed, *arguments) for seed in ("0", "1", "random")}

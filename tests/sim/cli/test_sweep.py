@@ -1,4 +1,4 @@
-"""`coterie sim sweep`, as its users and its scripts see it."""
+"""Tests for the output and exit codes of `coterie sim sweep`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ BROKEN = {
 }
 
 
-def ran(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
+def run_cli(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
     code = main(["sim", "sweep", *arguments])
     captured = capsys.readouterr()
     return code, captured.out, captured.err
@@ -40,36 +40,41 @@ def row(seed: int, broken: bool = False) -> Row:
 
 @pytest.fixture
 def play(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[int]]:
-    """Has seeds played by nobody: these break, and this is raised at the end."""
+    """Return a function that installs fake workers, which fail given seeds and can raise last."""
 
     def fake(*broken: int, error: BaseException | None = None) -> list[int]:
         played: list[int] = []
 
-        def here(work: Iterable[Sequence[int]], jobs: int, *, go_on: bool) -> Rows:
+        def run_locally(work: Iterable[Sequence[int]], jobs: int, *, keep_going: bool) -> Rows:
             for seeds in work:
                 played.extend(seeds)
                 yield [row(seed, seed in broken) for seed in seeds]
             if error is not None:
                 raise error
 
-        monkeypatch.setattr(sweep, "here", here)
-        monkeypatch.setattr(sweep, "there", here_at(here))
+        monkeypatch.setattr(sweep, "run_locally", run_locally)
+        monkeypatch.setattr(sweep, "run_on_dask", as_dask(run_locally))
         return played
 
-    def here_at(here: Callable[..., Rows]) -> Callable[..., Rows]:
-        return lambda work, address, jobs, *, go_on: here(work, jobs, go_on=go_on)
+    def as_dask(run_locally: Callable[..., Rows]) -> Callable[..., Rows]:
+        return lambda work, address, jobs, *, keep_going: run_locally(
+            work, jobs, keep_going=keep_going
+        )
 
     return fake
 
 
 @pytest.mark.long
-def test_real_seeds_in_real_processes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_sweep_runs_real_seeds_in_worker_processes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     out = tmp_path / "rows.jsonl"
-    code, text, err = ran(
+    code, text, err = run_cli(
         capsys, "--seeds", "0:3", "--jobs", "2", "--keep-going", "--out", str(out), "-o", "json"
     )
     content = json.loads(text)
-    assert all(" of 3 seeds, " in line for line in err.splitlines())  # where it takes long
+    # Progress lines appear only on a slow host.
+    assert all(" of 3 seeds, " in line for line in err.splitlines())
     assert content["seeds"] == 3
     assert code == bool(content["failures"])
     assert content["marks"]["did increment"] > 0
@@ -78,9 +83,11 @@ def test_real_seeds_in_real_processes(tmp_path: Path, capsys: pytest.CaptureFixt
     assert sorted(each["seed"] for each in rows) == [0, 1, 2]
 
 
-def test_all_well(play: Callable[..., list[int]], capsys: pytest.CaptureFixture[str]) -> None:
+def test_passing_sweep_prints_a_summary(
+    play: Callable[..., list[int]], capsys: pytest.CaptureFixture[str]
+) -> None:
     played = play()
-    code, text, err = ran(capsys, "--seeds", "0:100", "--jobs", "2")
+    code, text, err = run_cli(capsys, "--seeds", "0:100", "--jobs", "2")
     assert (code, err) == (0, "")
     assert played == list(range(100))
     assert text.startswith("100 seeds, 0 failed: 1.0 virtual hours, 1,000 datagrams in ")
@@ -88,11 +95,11 @@ def test_all_well(play: Callable[..., list[int]], capsys: pytest.CaptureFixture[
     assert "never met: did configure, did crash, " in text
 
 
-def test_it_ends_at_the_first_failure_with_one_line(
+def test_sweep_stops_at_the_first_failure(
     play: Callable[..., list[int]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     played = play(7, 60)
-    code, text, _ = ran(capsys, "--seeds", "0:100", "--jobs", "2")
+    code, text, _ = run_cli(capsys, "--seeds", "0:100", "--jobs", "2")
     assert code == 1
     assert max(played) < 60
     assert text.splitlines()[0] == (
@@ -101,93 +108,96 @@ def test_it_ends_at_the_first_failure_with_one_line(
     )
 
 
-def test_it_can_go_on(play: Callable[..., list[int]], capsys: pytest.CaptureFixture[str]) -> None:
+def test_keep_going_reports_every_failure(
+    play: Callable[..., list[int]], capsys: pytest.CaptureFixture[str]
+) -> None:
     play(7, 60)
-    code, text, _ = ran(capsys, "--seeds", "0:100", "--keep-going", "-o", "json")
+    code, text, _ = run_cli(capsys, "--seeds", "0:100", "--keep-going", "-o", "json")
     assert code == 1
     content = json.loads(text)
     assert [each["seed"] for each in content["failures"]] == [7, 60]
     assert (content["seeds"], content["interrupted"]) == (100, False)
 
 
-def test_it_ends_when_the_time_is_up(
+def test_sweep_stops_at_the_time_limit(
     play: Callable[..., list[int]], capsys: pytest.CaptureFixture[str], monkeypatch: Any
 ) -> None:
     played = play()
     monkeypatch.setattr(sweep, "perf_counter", count(0.0, 10.0).__next__)
-    code, text, _ = ran(capsys, "--seeds", "0:1000", "--jobs", "2", "--wall-seconds", "90")
+    code, text, _ = run_cli(capsys, "--seeds", "0:1000", "--jobs", "2", "--wall-seconds", "90")
     assert code == 0
     assert 0 < len(played) < 200
     assert text.startswith(f"{len(played)} seeds, 0 failed: ")
 
 
-def test_a_sweep_is_gone_on_with(
+def test_resume_skips_completed_seeds(
     play: Callable[..., list[int]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = str(tmp_path / "rows.jsonl")
     play()
-    ran(capsys, "--seeds", "0:30", "--out", out)
+    run_cli(capsys, "--seeds", "0:30", "--out", out)
     played = play(35)
-    code, text, _ = ran(
+    code, text, _ = run_cli(
         capsys, "--seeds", "0:40", "--out", out, "--resume", "--keep-going", "-o", "json"
     )
     assert code == 1
     assert played == list(range(30, 40))
     assert json.loads(text)["seeds"] == 40
     played = play()
-    assert ran(capsys, "--seeds", "0:40", "--out", out, "--resume")[0] == 1  # what it had is known
+    # The earlier failure is loaded from the file.
+    assert run_cli(capsys, "--seeds", "0:40", "--out", out, "--resume")[0] == 1
     assert played == []
-    ran(capsys, "--seeds", "0:2", "--out", out)
+    run_cli(capsys, "--seeds", "0:2", "--out", out)
     assert len(Path(out).read_text().splitlines()) == 2
 
 
 @pytest.mark.parametrize("cut", [1, 15, 60, 0])
-def test_a_sweep_that_was_killed_is_gone_on_with(
+def test_resume_repairs_a_truncated_file(
     play: Callable[..., list[int]], tmp_path: Path, capsys: pytest.CaptureFixture[str], cut: int
 ) -> None:
     out = tmp_path / "rows.jsonl"
     play()
-    ran(capsys, "--seeds", "0:3", "--out", str(out))
+    run_cli(capsys, "--seeds", "0:3", "--out", str(out))
     whole = out.read_bytes()
     out.write_bytes(whole + whole.splitlines()[0][:cut] if cut else whole[:-1])
     played = play()
-    assert ran(capsys, "--seeds", "0:4", "--out", str(out), "--resume")[::2] == (0, "")
+    assert run_cli(capsys, "--seeds", "0:4", "--out", str(out), "--resume")[::2] == (0, "")
     assert played == [3]
     assert [json.loads(line)["seed"] for line in out.read_text().splitlines()] == [0, 1, 2, 3]
 
 
-def test_ctrl_c_leaves_what_was_found(
+def test_ctrl_c_keeps_partial_results(
     play: Callable[..., list[int]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = tmp_path / "rows.jsonl"
     play(error=KeyboardInterrupt())
-    code, text, err = ran(capsys, "--seeds", "0:10", "--out", str(out))
+    code, text, err = run_cli(capsys, "--seeds", "0:10", "--out", str(out))
     assert (code, err) == (130, "")
     assert text.startswith("10 seeds, 0 failed, interrupted: ")
     assert len(out.read_text().splitlines()) == 10
     play(3, error=KeyboardInterrupt())
-    assert ran(capsys, "--seeds", "0:10", "--keep-going")[0] == 1
+    assert run_cli(capsys, "--seeds", "0:10", "--keep-going")[0] == 1
 
 
 @pytest.mark.parametrize(
     ("flags", "sentence"),
     [
-        ("--seeds 7", "--seeds is A:B, for the seeds from A to B - 1, not '7'"),
-        ("--seeds a:b", "--seeds is A:B"),
+        ("--seeds 7", "--seeds must be A:B (the seeds from A to B - 1), got '7'"),
+        ("--seeds a:b", "--seeds must be A:B"),
         ("--seeds 7:7", "--seeds 7:7: the range is empty"),
         ("--seeds 7:3", "--seeds 7:3: the range is empty"),
         ("--seeds 0:99999999999999999999999", "more than 100,000,000 seeds"),
-        ("--seeds 0:3 --jobs 0", "--jobs is a number of processes, 1 or more, not 0"),
-        ("--seeds 0:3 --wall-seconds -1", "--wall-seconds must be above 0, not -1"),
-        ("--seeds 0:3 --wall-seconds nan", "--wall-seconds must be above 0, not nan"),
-        ("--seeds 0:3 --resume", "--resume continues a file: name it with --out"),
+        ("--seeds 0:3 --jobs 0", "--jobs must be at least 1, got 0"),
+        ("--seeds 0:3 --wall-seconds -1", "--wall-seconds must be positive, got -1"),
+        ("--seeds 0:3 --wall-seconds nan", "--wall-seconds must be positive, got nan"),
+        ("--seeds 0:3 --resume", "--resume requires --out"),
         ("--seeds 0:3 --out /nowhere/at/all", "/nowhere/at/all: cannot be written (No such file"),
     ],
 )
-def test_invalid_arguments_are_one_line(
+def test_invalid_arguments_print_one_line(
     capsys: pytest.CaptureFixture[str], flags: str, sentence: str
 ) -> None:
-    code, out, err = ran(capsys, *flags.split())
+    code, out, err = run_cli(capsys, *flags.split())
     assert (code, out) == (2, "")
     assert err.startswith("coterie: ")
     assert sentence in err
@@ -206,24 +216,24 @@ def test_invalid_arguments_are_one_line(
         ('{"version": 0, "seed": 1, "verdict": "held"}', "line 1 is of version 0, this is"),
     ],
 )
-def test_a_file_of_something_else_is_left_alone(
+def test_resume_leaves_an_unrelated_file_unchanged(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], line: str, sentence: str
 ) -> None:
     out = tmp_path / "rows.jsonl"
     out.write_text(line)
-    code, _, err = ran(capsys, "--seeds", "0:3", "--out", str(out), "--resume")
+    code, _, err = run_cli(capsys, "--seeds", "0:3", "--out", str(out), "--resume")
     assert code == 2
     assert sentence in err
     assert out.read_text() == line
 
 
-def test_a_binary_file_or_a_folder_cannot_be_resumed(
+def test_resume_rejects_a_binary_file_or_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "rows.jsonl").write_bytes(b"\xff\xfe")
     for name, sentence in (("rows.jsonl", "line 1 is not from a"), (".", "cannot be read (Is a")):
         out = str(tmp_path / name)
-        code, _, err = ran(capsys, "--seeds", "0:3", "--out", out, "--resume")
+        code, _, err = run_cli(capsys, "--seeds", "0:3", "--out", out, "--resume")
         assert (code, err.count("\n")) == (2, 1)
         assert sentence in err
 
@@ -231,12 +241,12 @@ def test_a_binary_file_or_a_folder_cannot_be_resumed(
 @pytest.mark.parametrize(
     ("error", "code", "sentence"),
     [
-        (UnreachableError("no Dask cluster can be used at x: no"), 3, "at x: no; try: its sch"),
+        (UnreachableError("no Dask cluster can be used at x: no"), 3, "at x: no; try: pass its"),
         (ModuleNotFoundError("no", name="distributed"), 2, "try: pip install 'coterie[dask]'"),
         (WorkersLostError("a worker died"), 1, "a worker died; try:"),
     ],
 )
-def test_workers_that_are_not_there_are_one_line(
+def test_unavailable_workers_print_one_line(
     play: Callable[..., list[int]],
     capsys: pytest.CaptureFixture[str],
     error: Exception,
@@ -244,14 +254,14 @@ def test_workers_that_are_not_there_are_one_line(
     sentence: str,
 ) -> None:
     play(error=error)
-    ended, out, err = ran(capsys, "--seeds", "0:3", "--dask", "tcp://127.0.0.1:1")
+    ended, out, err = run_cli(capsys, "--seeds", "0:3", "--dask", "tcp://127.0.0.1:1")
     assert (ended, out) == (code, "")
     assert sentence in err
     assert err.count("\n") == 1
 
 
-def test_progress_says_how_far_and_how_long() -> None:
-    known = Sweep(go_on=True)
+def test_progress_shows_rate_and_remaining_time() -> None:
+    known = Sweep(keep_going=True)
     assert known.progress(100, 1.0) == "0 of 100 seeds, 0.0 a second, none violated, 0 s left"
     known.follow(iter_rows(), StringIO(), 100, tty=False)
     assert known.progress(100, 4.0) == "20 of 100 seeds, 5.0 a second, 1 violated, 16 s left"
@@ -261,7 +271,7 @@ def iter_rows() -> Rows:
     yield [row(seed, seed == 3) for seed in range(20)]
 
 
-def test_what_broke_without_a_node_is_said_too() -> None:
+def test_failure_without_a_node_is_formatted() -> None:
     crashed: dict[str, Any] = {"invariant": "no-crash", "words": "nothing raises", "seed": 3}
     assert sweep.failure({**crashed, "detail": "KeyError: 'n7'"}) == (
         "no-crash is broken: nothing raises; seen: KeyError: 'n7'; replay: coterie sim replay "

@@ -1,4 +1,4 @@
-"""Marks: what a run met, told from its story."""
+"""Tests for the coverage marks derived from a run."""
 
 from __future__ import annotations
 
@@ -27,18 +27,19 @@ def marks(*steps: Step, seconds: float = 40.0, loss: float = 0.0) -> dict[str, i
     plan = Plan(nodes=3, seconds=seconds, steps=steps, settle=30.0, faults=Faults(loss=loss))
     watched = Marks(plan)
     outcome = play(plan, begin=watched.begin)
-    assert outcome.trace_hash == play(plan).trace_hash  # looking leaves no trace
+    # Collecting marks must not change the trace.
+    assert outcome.trace_hash == play(plan).trace_hash
     return watched.of(outcome)
 
 
-def test_a_calm_run_has_few() -> None:
+def test_fault_free_run_has_only_basic_marks() -> None:
     seen = marks(WRITE)
     assert seen == {"did increment": 1, "nothing went wrong": 1, "settled": 1} | {
         name: count for name, count in seen.items() if name == "cut"
     }
 
 
-def test_a_partition_that_was_written_to_is_caught_up_with() -> None:
+def test_partition_with_writes_marks_divergence_and_catch_up() -> None:
     seen = marks(Step(10.0, "sever", CUT), WRITE, MEND)
     assert seen[DIFFERED] == seen[CAUGHT_UP] == 1
     assert seen["cut"] > 0
@@ -46,11 +47,11 @@ def test_a_partition_that_was_written_to_is_caught_up_with() -> None:
     assert "nothing went wrong" not in seen
 
 
-def test_a_partition_without_writes_does_not_count() -> None:
+def test_partition_without_writes_does_not_mark_divergence() -> None:
     assert DIFFERED not in marks(Step(10.0, "sever", CUT), MEND)
 
 
-def test_mending_what_is_not_cut_does_not_count() -> None:
+def test_healing_a_missing_cut_does_not_mark_divergence() -> None:
     assert DIFFERED not in marks(WRITE, MEND)
 
 
@@ -58,7 +59,7 @@ def test_mending_what_is_not_cut_does_not_count() -> None:
     ("begin", "end", "mark"),
     [("crash", "restart", RETURNED), ("leave", "restart", REJOINED)],
 )
-def test_who_comes_back_is_counted(begin: str, end: str, mark: str) -> None:
+def test_returning_member_is_counted(begin: str, end: str, mark: str) -> None:
     steps = Step(10.0, begin, {"node": "n2"}), Step(25.0, end, {"node": "n2"})
     assert marks(*steps)[mark] > 0
 
@@ -67,7 +68,7 @@ def test_refutations_are_counted() -> None:
     assert marks(loss=0.4)[REFUTED] > 0
 
 
-def test_what_was_never_met_is_missing() -> None:
+def test_unreached_marks_are_reported_missing() -> None:
     assert missing({}) == list(SOMETIMES)
     assert missing(dict.fromkeys(SOMETIMES, 1)) == []
     assert missing(dict.fromkeys(SOMETIMES, 0)) == list(SOMETIMES)

@@ -1,4 +1,4 @@
-"""The recorded fates of single datagrams reproduce a run."""
+"""Tests for reproducing a run from recorded datagram outcomes."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.trace import Kind
 from coterie.sim.plans.plan import Plan, PlanError, Step
 from coterie.sim.plans.runner import play
-from coterie.sim.search.packet_recording import noted
+from coterie.sim.search.packet_recording import record_packet_outcomes
 from coterie.sim.search.shrink import Failure, Shrinker
 
 FAULTS = Faults(loss=0.1, duplicate=0.1, reorder=0.1)
 
 
-def test_a_run_is_the_same_when_its_luck_is_written_down() -> None:
+def test_recorded_outcomes_reproduce_the_run() -> None:
     for seed in range(2):
         plan = Plan(nodes=4, seconds=12.0, seed=seed, faults=FAULTS)
-        fates = noted(plan)
+        fates = record_packet_outcomes(plan)
         certain = replace(plan, faults=Faults(), steps=fates)
         assert len(fates) > 20
         assert play(certain).trace_hash == play(plan).trace_hash
@@ -29,13 +29,13 @@ def test_a_run_is_the_same_when_its_luck_is_written_down() -> None:
 
 
 def lost(*steps: Step) -> list[int]:
-    """When n0 lost a datagram for n1."""
+    """Return the times at which datagrams from n0 to n1 were lost."""
     plan = Plan(nodes=2, seconds=12.0, steps=steps)
     log = play(plan, keep=True).simulation.log
     return [each.at for each in log if (each.kind, each.node, each.peer) == (Kind.LOSE, 0, 1)]
 
 
-def test_only_the_next_datagram_has_the_fate() -> None:
+def test_fate_applies_only_to_the_next_datagram() -> None:
     fate = Step(5.0, "fate", {"a": "n0", "b": "n1"})
     assert lost() == []
     (at,) = lost(fate)
@@ -43,9 +43,9 @@ def test_only_the_next_datagram_has_the_fate() -> None:
     assert len(lost(fate, fate)) == 2
 
 
-def test_a_fate_at_the_start_is_that_of_what_is_sent_by_starting() -> None:
+def test_fate_at_time_zero_applies_to_startup_datagrams() -> None:
     def joins(*steps: Step) -> list[int]:
-        """When n0 got the first datagrams of n1."""
+        """Return the times at which n0 received datagrams from n1."""
         plan = Plan(nodes=2, seconds=5.0, steps=steps)
         log = play(plan, keep=True).simulation.log
         return [each.at for each in log if (each.kind, each.node) == (Kind.DELIVER, 0)]
@@ -57,13 +57,14 @@ def test_a_fate_at_the_start_is_that_of_what_is_sent_by_starting() -> None:
     assert joins(fate(0.002, 0.003))[:2] == [2_000_000, 3_000_000]
     again = joins(fate())[0]
     assert again > 3_000_000
-    assert joins(fate(), fate(0.0005)) == joins(fate())  # the second is of the second datagram
+    # The second step applies to the second datagram.
+    assert joins(fate(), fate(0.0005)) == joins(fate())
     assert joins(fate(), fate(0.0015))[0] == again + 1_000_000
     write = Step(0.0, "add", {"node": "n0", "name": "s", "element": "e"})
     assert joins(write, fate(0.002))[0] == 2_000_000
 
 
-def test_a_cut_comes_before_a_fate() -> None:
+def test_cut_takes_precedence_over_fate() -> None:
     cut = Step(4.0, "partition", {"groups": [["n0"], ["n1"]]})
     fate = Step(5.0, "fate", {"a": "n0", "b": "n1", "arrives": [0.01]})
     assert lost(cut, fate) == lost(cut)
@@ -71,20 +72,22 @@ def test_a_cut_comes_before_a_fate() -> None:
 
 
 @pytest.mark.parametrize("arrives", [0.5, [-1.0], ["soon"]])
-def test_an_arrival_is_a_list_of_seconds(arrives: object) -> None:
+def test_arrives_must_be_a_list_of_seconds(arrives: object) -> None:
     with pytest.raises(PlanError, match="arrives"):
         Plan(steps=(Step(1.0, "fate", {"a": "n0", "b": "n1", "arrives": arrives}),))
 
 
 def suspected(plan: Plan) -> Failure | None:
-    """Whether anybody was suspected: nobody has to be, so the network is to blame."""
+    """Report any suspicion as a failure. All nodes are healthy, so the network must be the
+    cause.
+    """
     for at, _, event in play(plan).simulation.events:
         if isinstance(event, MemberSuspected):
             return Failure("suspected", at, "")
     return None
 
 
-def test_probabilities_shrink_to_the_datagrams_that_matter() -> None:
+def test_probabilities_shrink_to_the_relevant_datagrams() -> None:
     plan = next(
         plan
         for seed in range(20)
@@ -98,11 +101,11 @@ def test_probabilities_shrink_to_the_datagrams_that_matter() -> None:
     assert 1 <= len(shrunk.steps) <= 10
 
 
-def test_chance_takes_nothing_from_a_fate_and_a_cut_does() -> None:
+def test_fate_overrides_random_loss_but_not_a_cut() -> None:
     fate = Step(1.0, "fate", {"a": "n1", "b": "n0", "arrives": [0.125]})
 
     def arrivals(*steps: Step, loss: float) -> list[int]:
-        """When n0 got something of n1, after the first second."""
+        """Return the times after the first second at which n0 received datagrams from n1."""
         plan = Plan(nodes=2, seconds=4.0, faults=Faults(loss=loss), steps=steps)
         log = play(plan, keep=True).simulation.log
         got = [each.at for each in log if (each.kind, each.node) == (Kind.DELIVER, 0)]

@@ -1,4 +1,4 @@
-"""What shrinking tries: each candidate is a plan, another one, and reductions."""
+"""Tests for the candidate plans that the shrinker tries."""
 
 from __future__ import annotations
 
@@ -24,17 +24,18 @@ PLAN = Plan(
 )  # fmt: skip
 
 
-def test_the_start_and_the_end_of_a_fault_are_one() -> None:
+def test_fault_start_and_end_form_one_unit() -> None:
     assert reductions.units(PLAN.steps) == [(CUT, HEAL), (CRASH, RESTART), (OTHER,), (ADD,)]
 
 
-def test_nothing_is_left_after_the_failure() -> None:
+def test_plan_is_truncated_after_the_failure() -> None:
     first = next(reductions.cut(PLAN, 3.5))
     assert (first.steps, first.seconds, first.settle) == ((CUT, CRASH, OTHER), 4.0, 0.0)
-    assert list(reductions.cut(PLAN, 20.0)) == []  # it failed while it settled
+    # A failure during settling leaves nothing to truncate.
+    assert list(reductions.cut(PLAN, 20.0)) == []
 
 
-def test_whole_classes_go() -> None:
+def test_fault_classes_are_removed() -> None:
     candidates = list(reductions.without_classes(PLAN))
     assert replace(PLAN, faults=Faults()) in candidates
     assert replace(PLAN, faults=Faults(tail=0.1)) in candidates
@@ -43,17 +44,18 @@ def test_whole_classes_go() -> None:
     assert replace(PLAN, steps=(CUT, RESTART, HEAL, ADD)) in candidates
 
 
-def test_a_node_goes_with_its_steps_and_those_above_it_move_down() -> None:
+def test_removing_a_node_drops_its_steps_and_renumbers() -> None:
     without_three = (
         Step(1.0, "partition", {"groups": [["n1"], ["n3"]]}),
         OTHER,
         HEAL,
-        Step(6.0, "add", {"node": "n3", "name": "n1", "element": "n3"}),  # a text is no node
+        # Free-text arguments are not renamed.
+        Step(6.0, "add", {"node": "n3", "name": "n1", "element": "n3"}),
     )
     assert replace(PLAN, steps=without_three, nodes=4) in list(reductions.fewer_nodes(PLAN))
 
 
-def test_nodes_that_nobody_names_go_first() -> None:
+def test_unreferenced_nodes_are_removed_first() -> None:
     plan = replace(PLAN, steps=(OTHER,))
     assert [each.nodes for each in reductions.fewer_nodes(plan)][:2] == [2, 3]
 
@@ -67,12 +69,12 @@ def test_nodes_that_nobody_names_go_first() -> None:
         (CUT, Step(1.0, "partition", {"groups": [["n1", "n3"]]})),
     ],
 )
-def test_values_become_simpler(old: Step, new: Step) -> None:
+def test_values_are_simplified(old: Step, new: Step) -> None:
     expected = tuple(new if step == old else step for step in PLAN.steps)
     assert replace(PLAN, steps=expected) in list(reductions.simpler_values(PLAN))
 
 
-def test_nodes_get_lower_numbers_and_gaps_close() -> None:
+def test_nodes_are_renumbered_and_idle_time_is_shortened() -> None:
     candidates = list(reductions.simpler_values(replace(PLAN, steps=(CRASH,))))
     assert any(plan.steps[0].arguments["node"] == "n0" for plan in candidates)
     assert any(plan.steps[0].at == 1.25 and plan.seconds == 8.5 for plan in candidates)
@@ -85,7 +87,7 @@ PASSES: list[Callable[[Plan], Iterator[Plan]]] = [
 
 
 @pytest.mark.parametrize("candidates", PASSES)
-def test_every_candidate_of_a_drawn_plan_is_another_plan(
+def test_candidates_differ_from_the_plan_and_are_no_larger(
     candidates: Callable[[Plan], Iterator[Plan]],
 ) -> None:
     plan = draw(5)

@@ -1,4 +1,4 @@
-"""Shrinking: little is left, it fails in the same way, and it ends in time."""
+"""Shrinking yields a small plan with the same failure, within the time budget."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from coterie.sim.canaries import planted
 from coterie.sim.plans.plan import Plan
-from coterie.sim.search.shrink import Failure, Judge, Shrinker, judge, least
+from coterie.sim.search.shrink import Failure, Judge, Shrinker, ddmin, judge
 from coterie.sim.search.swarm import draw
 from tests.sim.plans import drawn
 
@@ -19,22 +19,22 @@ FAILURE = Failure("kept", 20.0, "")
 
 
 @given(st.sets(st.integers(0, 60), max_size=4), st.integers(61, 140))
-def test_what_is_needed_is_left_and_nothing_else(needed: set[int], size: int) -> None:
-    left = least(range(size), lambda kept: needed <= set(kept))
+def test_ddmin_keeps_exactly_the_needed_items(needed: set[int], size: int) -> None:
+    left = ddmin(range(size), lambda kept: needed <= set(kept))
     assert set(left) == needed
 
 
-def test_no_item_can_be_left_out_even_when_some_stand_for_others() -> None:
+def test_ddmin_result_is_minimal_for_a_non_monotonic_predicate() -> None:
     def fails(kept: Sequence[int]) -> bool:
         return len(kept) % 3 == 1 or sum(kept) > 400
 
-    left = least(range(40), fails)
+    left = ddmin(range(40), fails)
     assert fails(left)
     assert not any(fails([*left[:at], *left[at + 1 :]]) for at in range(len(left)))
 
 
 def needs(*actions: str) -> Judge:
-    """Fails in a plan that has each of these actions, at twenty seconds."""
+    """Return a judge that fails at 20 seconds if a plan contains all of `actions`."""
 
     def judged(plan: Plan) -> Failure | None:
         return FAILURE if set(actions) <= {step.do for step in plan.steps} else None
@@ -42,7 +42,7 @@ def needs(*actions: str) -> Judge:
     return judged
 
 
-def test_a_plan_shrinks_to_the_steps_that_matter() -> None:
+def test_plan_shrinks_to_the_relevant_steps() -> None:
     plan = drawn(3)
     actions = {step.do for step in plan.steps} & {"add", "put"}
     shrinker = Shrinker(plan, FAILURE, needs(*actions), budget=30.0)
@@ -56,7 +56,7 @@ def test_a_plan_shrinks_to_the_steps_that_matter() -> None:
     assert all(step.at == 0 for step in shrunk.steps)
 
 
-def test_no_plan_is_played_twice() -> None:
+def test_no_candidate_runs_twice() -> None:
     played: list[str] = []
 
     def judged(plan: Plan) -> Failure | None:
@@ -68,7 +68,7 @@ def test_no_plan_is_played_twice() -> None:
     assert len(played) == len(set(played)) == shrinker.tries > 10
 
 
-def test_when_the_time_is_over_the_plan_is_what_was_reached() -> None:
+def test_exhausted_budget_returns_the_current_plan() -> None:
     plan = drawn(3)
     shrinker = Shrinker(plan, FAILURE, needs("add"), budget=0.0)
     assert shrinker.shrink() == plan
@@ -76,7 +76,7 @@ def test_when_the_time_is_over_the_plan_is_what_was_reached() -> None:
 
 
 @pytest.mark.parametrize(("canary", "seed"), [("lost-write", 2), ("second-life", 8)])
-def test_a_typical_failure_has_at_most_ten_steps_left(canary: str, seed: int) -> None:
+def test_typical_failure_shrinks_to_at_most_ten_steps(canary: str, seed: int) -> None:
     plan = draw(seed)
     with planted(canary):
         failure = judge()(plan)
@@ -87,10 +87,11 @@ def test_a_typical_failure_has_at_most_ten_steps_left(canary: str, seed: int) ->
     assert again == shrinker.failure
     assert again.invariant == failure.invariant
     assert len(shrunk.steps) <= 10 < len(plan.steps)
-    assert judge()(shrunk) is None  # it is the canary that breaks it, and not the plan
+    # Without the canary, the shrunk plan passes.
+    assert judge()(shrunk) is None
 
 
-def test_another_invariant_is_another_bug() -> None:
+def test_judge_ignores_other_invariants() -> None:
     with planted("lost-write"):
         plan = draw(2)
         assert judge("kept")(plan) is not None

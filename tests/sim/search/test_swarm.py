@@ -1,4 +1,4 @@
-"""Plans drawn from a seed: always the same, always possible, and all that there is sometimes."""
+"""Generated plans are deterministic and valid, and together cover every fault and action."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.thresholds import THRESHOLDS
 from coterie.sim.plans.timing_overrides import tuned
 from coterie.sim.search import fault_classes, swarm
-from coterie.sim.search.fault_classes import EPISODES, WEATHER, Scene
+from coterie.sim.search.fault_classes import EPISODES, WEATHER, FaultContext
 from coterie.sim.search.swarm import classes, draw
 from coterie.sim.value_paths import KINDS
 
@@ -30,12 +30,12 @@ def plans() -> list[Plan]:
     return [draw(seed) for seed in SEEDS]
 
 
-def test_a_plan_is_data_and_comes_back_from_it(plans: list[Plan]) -> None:
+def test_plan_round_trips_through_data(plans: list[Plan]) -> None:
     for plan in plans:
         assert Plan.from_data(plan.to_data()) == plan
 
 
-def test_a_seed_is_one_plan_in_every_process() -> None:
+def test_seed_gives_the_same_plan_in_every_process() -> None:
     program = (
         "from coterie.sim.search.swarm import draw; "
         "print([draw(seed).to_data() for seed in range(12)])"
@@ -53,7 +53,7 @@ def test_a_seed_is_one_plan_in_every_process() -> None:
     assert texts == {f"{[draw(seed).to_data() for seed in range(12)]}\n"}
 
 
-def test_everything_is_drawn_sometimes(plans: list[Plan]) -> None:
+def test_seeds_cover_every_class_size_and_setting(plans: list[Plan]) -> None:
     drawn = Counter(name for seed in SEEDS for name in classes(seed))
     assert drawn.keys() == {*WEATHER, *EPISODES}
     assert {plan.nodes for plan in plans} == {*swarm.SIZES, *swarm.STORY_SIZES}
@@ -62,50 +62,52 @@ def test_everything_is_drawn_sometimes(plans: list[Plan]) -> None:
     assert any(not plan.timing for plan in plans)
 
 
-def test_who_relies_on_calm_is_not_failed_sooner_than_usual() -> None:
+def test_conservative_timing_is_no_shorter_than_the_default() -> None:
     for seed in range(400):
-        drawn = tuned(swarm.timing(Random(seed), patient=True))
+        drawn = tuned(swarm.timing(Random(seed), conservative=True))
         assert drawn.suspicion_min >= Timing.lan().suspicion_min
         assert drawn.probe_timeout_min >= Timing.lan().probe_timeout_min
 
 
-def test_there_are_plans_without_faults_with_one_class_and_with_nearly_all() -> None:
+def test_plans_range_from_no_fault_classes_to_nearly_all() -> None:
     sizes = Counter(len(classes(seed)) for seed in SEEDS)
     assert sizes[0] >= 10
     assert sizes[1] >= 20
     assert sum(count for size, count in sizes.items() if size >= 25) >= 20
 
 
-def test_users_are_always_at_work(plans: list[Plan]) -> None:
+def test_every_plan_has_writes(plans: list[Plan]) -> None:
     for plan in plans:
         written = [step for step in plan.steps if step.action().data]
         assert len(written) >= 1
         assert max(step.at for step in written) < plan.seconds
 
 
-def test_users_change_values_of_every_type(plans: list[Plan]) -> None:
+def test_writes_cover_every_data_type(plans: list[Plan]) -> None:
     written = [step for plan in plans for step in plan.steps if step.action().data]
     assert {place(step.do, step.arguments).kind for step in written} == set(KINDS)
     assert {step.do for step in written} == set(CHANGES)
 
 
-def test_users_talk_in_every_plan_and_say_all_that_there_is_to_say(plans: list[Plan]) -> None:
-    said = [[step.do for step in plan.steps if step.action().speech] for plan in plans]
-    assert all(said)
+def test_every_plan_has_messaging_and_all_actions_are_covered(plans: list[Plan]) -> None:
+    messaging = [[step.do for step in plan.steps if step.action().speech] for plan in plans]
+    assert all(messaging)
     speech = {name for name, each in ACTIONS.items() if each.speech}
-    assert {do for each in said for do in each} == speech
+    assert {do for each in messaging for do in each} == speech
 
 
-def test_without_classes_there_is_nothing_but_users(plans: list[Plan]) -> None:
+def test_plan_without_classes_has_no_faults(plans: list[Plan]) -> None:
     for plan in plans:
         if not classes(plan.seed):
             assert plan.faults == Faults()
             assert not any(step.action().fault for step in plan.steps)
 
 
-def test_one_class_less_leaves_all_else_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(swarm, "STORY", 0.0)  # a story keeps only a sample of the classes
-    monkeypatch.setattr(swarm, "RARE_OPERATIONS", 0.0)  # they follow up the other steps
+def test_removing_a_class_leaves_other_steps_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Disable stories, which keep only a sample of the classes.
+    monkeypatch.setattr(swarm, "STORY", 0.0)
+    # Disable rare operations, which depend on the other steps.
+    monkeypatch.setattr(swarm, "RARE_OPERATIONS", 0.0)
     seed = next(seed for seed in SEEDS if {"pause", "loss"} < classes(seed))
     whole, on = draw(seed), classes(seed)
     monkeypatch.setattr(swarm, "classes", lambda _: on - {"pause", "loss"})
@@ -117,17 +119,18 @@ def test_one_class_less_leaves_all_else_as_it_was(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("name", EPISODES)
-def test_what_begins_ends_at_the_same_nodes(name: str) -> None:
+def test_episode_starts_and_ends_at_the_same_nodes(name: str) -> None:
     names = ["n0", "n1", "n2", "n3"]
     for seed in range(20):
-        begin, end = EPISODES[name](Scene(stream(seed, "test"), names, "tag"))
+        begin, end = EPISODES[name](FaultContext(stream(seed, "test"), names, "tag"))
         assert begin
-        assert end or name in {"sleep", "liar", "expulsion"}  # these cannot be taken back
+        # Only irreversible episodes may have no end.
+        assert end or name in {"sleep", "liar", "expulsion"}
         of = [{a["node"] for _, a in acts if "node" in a} for acts in (begin, end)]
         assert not end or of[0] == of[1] or name in {"expulsion", "damaged memory"}
         named = [{a["name"] for _, a in acts if "name" in a} for acts in (begin, end)]
         assert named[0] == named[1] or name == "rollback"
 
 
-def test_what_ruins_disks_is_a_class() -> None:
+def test_data_losing_classes_are_episodes() -> None:
     assert EPISODES.keys() > fault_classes.RUINOUS

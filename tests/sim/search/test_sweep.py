@@ -1,4 +1,4 @@
-"""Seeds in batches: what becomes of each, here, in other processes, and over a Dask cluster."""
+"""Tests for running batches of seeds in-process, in worker processes and on Dask."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from coterie.sim.search.sweep import (
     WorkersLostError,
     batch,
     batches,
-    here,
     row,
-    there,
+    run_locally,
+    run_on_dask,
 )
 
 
-def test_a_row_says_what_became_of_a_seed() -> None:
+def test_row_describes_a_passing_seed() -> None:
     result, outcome = row(1), play(draw(1))
     assert outcome.violations == ()
     assert {name: result[name] for name in ("version", "seed", "verdict")} == {
@@ -44,7 +44,7 @@ def test_a_row_says_what_became_of_a_seed() -> None:
     assert result["marks"]["settled"] == 1
 
 
-def test_a_row_says_what_broke(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_row_describes_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     cut = {"groups": [["n0"]]}
     plan = Plan(nodes=2, seconds=20, settle=1e-9, steps=(Step(5, "partition", cut),))
     monkeypatch.setattr(sweep, "draw", lambda _: plan)
@@ -56,7 +56,7 @@ def test_a_row_says_what_broke(monkeypatch: pytest.MonkeyPatch) -> None:
     assert result["detail"]
 
 
-def test_an_exception_is_a_failure_of_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_fails_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object, **__: object) -> None:
         raise KeyError("n7")
 
@@ -66,7 +66,7 @@ def test_an_exception_is_a_failure_of_its_seed(monkeypatch: pytest.MonkeyPatch) 
     assert result["detail"].startswith("KeyError: 'n7' (broken, line ")
 
 
-def test_a_run_that_crashed_is_a_row_with_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_row_includes_the_location(monkeypatch: pytest.MonkeyPatch) -> None:
     def crash(*_: object) -> None:
         raise KeyError("n7")
 
@@ -80,7 +80,7 @@ def test_a_run_that_crashed_is_a_row_with_its_place(monkeypatch: pytest.MonkeyPa
     assert result["marks"]["did crash"] == 1
 
 
-def verdicts(monkeypatch: pytest.MonkeyPatch, broken: set[int]) -> None:
+def fake_results(monkeypatch: pytest.MonkeyPatch, broken: set[int]) -> None:
     def fake(seed: int) -> dict[str, Any]:
         return {"seed": seed, "verdict": "broken" if seed in broken else "held"}
 
@@ -91,20 +91,20 @@ def seeds(rows: list[dict[str, Any]]) -> list[int]:
     return [each["seed"] for each in rows]
 
 
-def test_a_batch_ends_at_a_failure_unless_it_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    verdicts(monkeypatch, {4})
+def test_batch_stops_at_a_failure_unless_keep_going(monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_results(monkeypatch, {4})
     assert seeds(batch(range(3, 8), False, lambda: False)) == [3, 4]
     assert seeds(batch(range(3, 8), True, lambda: False)) == [3, 4, 5, 6, 7]
 
 
-def test_a_batch_ends_when_the_sweep_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    verdicts(monkeypatch, set())
+def test_batch_stops_when_the_sweep_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_results(monkeypatch, set())
     answers = iter([False, False, True])
     assert seeds(batch(range(9), False, lambda: next(answers))) == [0, 1]
 
 
 @pytest.mark.parametrize(("count", "jobs", "sizes"), [(1, 2, {1}), (30, 2, {3}), (1000, 2, {5})])
-def test_batches_are_small_enough_for_all_to_have_some(
+def test_batches_are_small_enough_to_occupy_every_job(
     count: int, jobs: int, sizes: set[int]
 ) -> None:
     cut = batches(range(count), jobs)
@@ -113,21 +113,22 @@ def test_batches_are_small_enough_for_all_to_have_some(
 
 
 @pytest.mark.long
-def test_other_processes_say_the_same() -> None:
-    rows = [each for part in here([[79], [219]], 2, go_on=False) for each in part]
+def test_worker_results_match_in_process_runs() -> None:
+    rows = [each for part in run_locally([[79], [219]], 2, keep_going=False) for each in part]
     assert {each["seed"]: each["trace_hash"] for each in rows} == {
         seed: play(draw(seed)).trace_hash for seed in (79, 219)
     }
 
 
 @pytest.mark.long
-def test_closing_it_ends_the_workers() -> None:
-    source = here([[219], [0] * 1000, [0] * 1000], 2, go_on=False)
+def test_closing_the_generator_stops_the_workers() -> None:
+    source = run_locally([[219], [0] * 1000, [0] * 1000], 2, keep_going=False)
     assert seeds(next(source)) == [219]
-    source.close()  # waits for the processes: without the stop, this would take minutes
+    # Closing waits for the workers, which would take minutes if they were not stopped.
+    source.close()
 
 
-def test_ctrl_c_gives_what_the_workers_have_and_they_do_not_hear_it(
+def test_ctrl_c_yields_finished_rows_and_is_blocked_in_workers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def interrupted(running: set[Any], **_: object) -> Any:
@@ -140,20 +141,20 @@ def test_ctrl_c_gives_what_the_workers_have_and_they_do_not_hear_it(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(sweep, "wait", interrupted)
-    source = here([[1, 2] * 500, [3]], 1, go_on=True)
-    came = next(source)
+    source = run_locally([[1, 2] * 500, [3]], 1, keep_going=True)
+    received = next(source)
     with pytest.raises(KeyboardInterrupt):
-        came += [each for part in source for each in part]
-    assert len(came) < 1000
+        received += [each for part in source for each in part]
+    assert len(received) < 1000
 
 
-def test_a_worker_that_is_gone_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_worker_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     def gone(*_: object, **__: object) -> Iterator[Any]:
         raise BrokenProcessPool
 
     monkeypatch.setattr(sweep, "wait", gone)
     with pytest.raises(WorkersLostError, match="a worker died"):
-        next(here([[1]], 1, go_on=False))
+        next(run_locally([[1]], 1, keep_going=False))
 
 
 # Dask, where it is installed.
@@ -165,10 +166,10 @@ def dask() -> Any:
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore")  # it has its own, at the end of its life
-def test_a_cluster_says_the_same(dask: Any) -> None:
+@pytest.mark.filterwarnings("ignore")  # Dask emits warnings during shutdown.
+def test_dask_results_match_in_process_runs(dask: Any) -> None:
     with dask.LocalCluster(1, processes=False, dashboard_address=None) as cluster:
-        source = there([[1], [2]], cluster.scheduler_address, 1, go_on=False)
+        source = run_on_dask([[1], [2]], cluster.scheduler_address, 1, keep_going=False)
         rows = [each for part in source for each in part]
     assert {each["seed"]: each["trace_hash"] for each in rows} == {
         seed: play(draw(seed)).trace_hash for seed in (1, 2)
@@ -177,40 +178,38 @@ def test_a_cluster_says_the_same(dask: Any) -> None:
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
-def test_a_local_cluster_is_made(dask: Any) -> None:
-    rows = [each for part in there([[1], [2]], "local", 2, go_on=False) for each in part]
+def test_local_address_starts_a_cluster(dask: Any) -> None:
+    rows = [each for part in run_on_dask([[1], [2]], "local", 2, keep_going=False) for each in part]
     assert sorted(seeds(rows)) == [1, 2]
 
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("address", ["tcp://127.0.0.1:1", "nonsense://x", "nobody", ""])
-def test_an_address_that_does_not_answer(
+def test_unreachable_address_raises(
     dask: Any, monkeypatch: pytest.MonkeyPatch, address: str
 ) -> None:
-    monkeypatch.setattr(sweep, "CONNECT_SECONDS_MAX", 0.5)
+    monkeypatch.setattr(sweep, "DASK_CONNECT_TIMEOUT_SECONDS", 0.5)
     with pytest.raises(UnreachableError, match="no Dask cluster can be used at"):
-        next(there([[1]], address, 1, go_on=False))
+        next(run_on_dask([[1]], address, 1, keep_going=False))
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_no_client_is_made_of_what_is_no_address(
-    dask: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invalid_address_creates_no_client(dask: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def made(*_: object, **__: object) -> None:
         raise AssertionError("it would complain again, 20 seconds later, when it is collected")
 
     monkeypatch.setattr(dask, "Client", made)
     for address in ("nonsense://x", "nobody", ""):
         with pytest.raises(UnreachableError, match="no Dask cluster can be used at"):
-            next(there([[1]], address, 1, go_on=False))
+            next(run_on_dask([[1]], address, 1, keep_going=False))
 
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
-def test_a_cluster_that_goes_away_is_said(dask: Any) -> None:
+def test_cluster_shutdown_raises(dask: Any) -> None:
     # A worker thread would outlive the cluster, and lower thresholds during later tests.
     with dask.LocalCluster(1, processes=True, dashboard_address=None) as cluster:
-        source = there([[1], [2] * 400], cluster.scheduler_address, 1, go_on=False)
+        source = run_on_dask([[1], [2] * 400], cluster.scheduler_address, 1, keep_going=False)
         assert seeds(next(source)) == [1]
         cluster.close()
         with pytest.raises(UnreachableError, match="no Dask cluster can be used at"):
