@@ -1,8 +1,8 @@
 """Subscriptions to values and membership. A slow subscriber never slows down the node.
 
 A `Watcher` starts with a snapshot. It then records which keys have changed since the last read, but
-not how often, so a slow subscriber gets the latest value of each key. If more than `MAX_PENDING` keys
-have changed, the subscriber gets `Lagged` and a new `Snapshot` instead.
+not how often, so a slow subscriber gets the latest value of each key. If more than `MAX_PENDING`
+keys have changed, the subscriber gets `Lagged` and a new `Snapshot` instead.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ def test_invalid_arguments_are_rejected_before_sending(three):
     "settings", [{"copies": 0}, {"copies": 8}, {"copies": 2.0}, {"shard_weight": -1}]
 )
 def test_invalid_shard_settings_are_rejected(settings):
-    with pytest.raises(ConfigError, match="must be (an integer|a number) from"):
+    with pytest.raises(ConfigError, match=r"must be (an integer|a number) from"):
         Config(**settings)
 
 
